@@ -19,7 +19,7 @@ from keepstep.cli.options import RunOptions, choose, format_host
 from keepstep.cli.source import page_of
 from keepstep.cli.trust import Trust
 from keepstep.controller import resume
-from keepstep.controller.deputies import Succession, seats_after
+from keepstep.controller.deputies import Succession, take_seats
 from keepstep.controller.ledger import Entry, restore
 from keepstep.controller.rundir import NotForYou, RunDirectory
 from keepstep.controller.server import bind
@@ -104,9 +104,9 @@ def council_in(entries: Sequence[Entry]) -> Council:
     """The seats as a ledger has them."""
     council = Council()
     for entry in entries:
-        if (seats := seats_after(council.seats, entry)) is not council.seats:
+        if take_seats(council, entry):
             body = entry.value()
-            council = Council(seat=body["seat"], term=body["term"], seats=seats)
+            council.seat, council.term = body["seat"], body["term"]
     return council
 
 

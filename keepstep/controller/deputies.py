@@ -135,7 +135,7 @@ class Deputies:
         """These are on our own disk. A change of seats counts from the moment in which it is written."""
         self._recent.extend(entries)
         for entry in entries:
-            self.council.seats = seats_after(self.council.seats, entry)
+            take_seats(self.council, entry)
 
     async def settle(self) -> None:
         """Wait until no later controller can lack what is written. Raises Superseded."""
@@ -332,12 +332,15 @@ def one_of(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def seats_after(seats: tuple[str, ...], entry: Entry) -> tuple[str, ...]:
-    """Who has a seat once this entry is written. One that changes others than there are came too late, and is void."""
+def take_seats(council: Council, entry: Entry) -> bool:
+    """Change the seats if this entry says so. One that changes others than there are came too late, and is void."""
     if entry.kind != "note" or '"about":"deputies"' not in entry.body:  # most are long, and not worth parsing
-        return seats
+        return False
     body = entry.value()
-    return tuple(body["seats"]) if {*body["were"]} == {*seats} else seats
+    if {*body["were"]} != {*council.seats}:
+        return False
+    council.reseat(tuple(body["seats"]), entry.sequence)
+    return True
 
 
 def _kept(answer: Answer) -> EntriesKept | None:

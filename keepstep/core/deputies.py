@@ -64,7 +64,7 @@ class Deputy:
             self.hashes[same:] = order.hashes[same - order.after :]
         elif order.whole and order.term > promise.kept_term:  # and so behind a new controller's last entry
             del self.hashes[end:]
-        if order.whole:
+        if order.whole and end == len(self.hashes):  # else it is late, and so are its seats
             promise.kept_term, promise.seats = order.term, order.seats
         return EntriesKept(ok=True, term=promise.term, length=end, head=self._head_of(end))
 
@@ -144,7 +144,8 @@ class Council:
     """A controller and its deputies: an entry is settled once most of them hold it.
 
     `seat`: the controller's own. `held`: deputy -> how many entries it held when it had our whole ledger.
-    `superseded`: a deputy follows a newer controller.
+    `superseded`: a deputy follows a newer controller. `dismissed_at`: the ledger's length with the last change of seats,
+    if that took one away; else -1.
     """
 
     seat: str = FIRST_SEAT
@@ -152,13 +153,23 @@ class Council:
     seats: tuple[str, ...] = (FIRST_SEAT,)
     held: dict[str, int] = field(default_factory=dict)
     superseded: bool = False
+    dismissed_at: int = -1
 
     @property
     def deputies(self) -> tuple[str, ...]:
         return tuple(seat for seat in self.seats if seat != self.seat)
 
+    def reseat(self, seats: tuple[str, ...], length: int) -> None:
+        """The newest of `length` entries has changed the seats."""
+        self.dismissed_at = length if len(seats) < len(self.seats) else -1
+        self.seats = seats
+
     def settled(self, length: int) -> bool:
         """Whether no later controller can lack the first `length` entries, which are on our own disk."""
+        if len(self.seats) == 2:
+            # A lone deputy cannot be elected, and were it waited for, its death would stop the job. It only has to know
+            # that it is alone: else it could still vote with the one that was dismissed.
+            length = min(length, self.dismissed_at)
         have = 1 + sum(self.held.get(deputy, -1) >= length for deputy in self.deputies)
         return have >= majority(self.seats) and not self.superseded
 

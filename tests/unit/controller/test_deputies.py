@@ -139,6 +139,22 @@ def test_without_any_deputy_nothing_is_decided_until_one_is_back(
     run(work())
 
 
+def test_the_first_deputy_is_lost_before_the_second_has_its_seat(job: Job) -> None:
+    async def work() -> None:
+        running = asyncio.create_task(job.deputies.run())
+        while not job.deputies.council.deputies:
+            await asyncio.sleep(0)
+        assert job.deputies.council.deputies == ("a",)
+        job.away = {"a"}
+        job.write("note", {"n": 1})
+        await job.deputies.settle()
+        while job.deputies.council.deputies != ("b", "c"):
+            await asyncio.sleep(0.01)
+        running.cancel()
+
+    run(work())
+
+
 def test_a_silent_node_is_sent_nothing_that_would_stand_before_the_news(job: Job) -> None:
     async def work() -> None:
         async with job.running():

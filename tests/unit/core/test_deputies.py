@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -123,6 +123,26 @@ def test_only_a_whole_ledger_counts_and_a_newer_controller_ends_us() -> None:
     assert council.superseded and not council.settled(2)
 
 
+def test_a_lone_deputy_is_waited_for_only_until_it_knows_that_it_is_alone() -> None:
+    council = Council()
+    council.reseat((FIRST_SEAT, "a"), 3)
+    assert council.settled(9), "it died before a second one had a seat"
+    council.reseat((FIRST_SEAT, "a", "b"), 10)
+    assert not council.settled(10)
+    council.held["a"] = 10
+    council.reseat((FIRST_SEAT, "a"), 11)
+    assert not council.settled(11), "a and b may have elected one of them"
+    council.held["a"] = 11
+    assert council.settled(20)
+
+
+def test_an_order_that_comes_late_brings_no_dismissed_deputy_back() -> None:
+    deputy = Deputy("a")
+    deputy.keep(replace(order("1", "2"), seats=(FIRST_SEAT, "a")))
+    deputy.keep(order("1"))
+    assert deputy.promise.seats == (FIRST_SEAT, "a")
+
+
 def test_where_the_controller_runs_the_copy_is_void() -> None:
     deputy = Deputy("a")
     deputy.keep(order("1"))
@@ -231,8 +251,8 @@ class World:
         gone = self.random.sample(nodes, self.random.random() < 0.2)
         seats = one.council.next_seats(wanted, able, gone)
         if seats is not None:
-            one.council.seats = seats
             one.write(f"seats {seats}")
+            one.council.reseat(seats, len(one.ledger))
 
     def elect(self) -> None:
         candidate = self.deputies[self.random.choice(NODES)]

@@ -50,6 +50,7 @@ class Ranks:
                     worker=worker,
                     store=agent.client(f"g{number}/"),
                     fabric=fabric,
+                    node_gate=None,
                     identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
                     page=SimpleNamespace(generation=number),
                 )
