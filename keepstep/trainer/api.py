@@ -81,6 +81,9 @@ def _init_protected(
     session = Session(Identity.from_environment())
     keep_belongings(os.path.dirname(session.identity.socket_path), session.identity.page_path)
     notice_schedulers()
+    torch._dynamo.trace_rules.add(
+        "keepstep"
+    )  # compiled code calls our groups and hooks, and would compile them
     session.ends = Ends(session)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
@@ -110,7 +113,9 @@ def _init_protected(
     if not session.rehearsing:
         session.tell(Connected(generation=session.generation_number))
     return Run(
-        session, Promotion(session, rank, on_rank_change), Reports(session.identity.run_dir, session.worker)
+        session,
+        Promotion(session, rank, on_rank_change, symmetric=symmetric),
+        Reports(session.identity.run_dir, session.worker),
     )
 
 
@@ -167,6 +172,7 @@ class Run:
         self._reports = reports
         self._loop: Loop | None = None
         self._looped = False
+        self._finishes = 0
         self._on_promote: list[Callable[[int], None]] = []
         self._told_of_gpus = False
 
@@ -259,7 +265,7 @@ class Run:
         assert self._promotion is not None
         assert self._reports is not None
         cursor = None if loader is None else Cursor(loader, epochs, on_worker_death=session.say)
-        session.protected.check()
+        session.protected.check(symmetric=self._promotion.symmetric)
         if not session.rehearsing:
             session.learn_shard()
         self._loop = Loop(
@@ -313,7 +319,8 @@ class Run:
         while not session.closed_gates:  # left by `break`: the work is protected once every rank is here
             self._loop.pass_empty_gate()
         done = False
-        while session.closed_gates < 2:
+        self._finishes += 1
+        while session.closed_gates <= self._finishes:  # one gate ends the loop, and one each work
             if self.rank == 0 and not done:
                 session.page.enter(Phase.ASIDE)
                 session.groups.settle(place=Place.LAST_WORK)

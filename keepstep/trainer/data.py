@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters import rng
-from keepstep.trainer.adapters.batches import clone, mutated, snapshot_versions
 from keepstep.trainer.adapters.indices import IndexSource
 from keepstep.trainer.adapters.loader_workers import (
     LoaderWorkerDeath,
@@ -30,10 +29,7 @@ from keepstep.trainer.adapters.samplers import (
     own_generators,
     sampler_chain,
     set_epoch,
-    set_sampler_rank,
 )
-
-__all__ = ["Cursor", "clone", "mutated", "snapshot_versions"]
 
 MAX_REBUILDS = 3  # of one batch, after deaths of loader workers
 
@@ -179,14 +175,6 @@ class Cursor:
         self.epoch = self.batch = self.batches_served = self._trail = 0
         self._seed, self._origin = None, b""
         rng.restore_each(self._initial, self._generators)
-
-    def set_rank(self, old: int, new: int, world: int) -> None:
-        """Make the samplers serve rank `new`'s part; then `restore()`, or the cursor begins anew.
-
-        Raises UsageError when a sampler's share cannot be told from the rank.
-        """
-        set_sampler_rank(self._samplers, old, new, world)
-        self.restart()
 
     def warnings(self, world_size: int) -> tuple[str, ...]:
         """What looks wrong but is allowed, one sentence each."""

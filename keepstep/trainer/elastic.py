@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import hashlib
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -80,11 +81,15 @@ class ElasticGroup(dist.ProcessGroup):
         self.inner: dist.ProcessGroup | None = None
         self.far_gate: FarGate | None = None  # of the inner group, where ranks are on several nodes
         self.ring: GroupRing | None = None
-        self.for_buckets: Any = None  # keepstep.trainer.buckets
 
     @property
     def key(self) -> str:
         return f"{'-'.join(map(str, self.ranks))}#{self.ordinal}"
+
+    @property
+    def short_key(self) -> str:
+        """For a store: the key names every rank, thousands of them."""
+        return hashlib.sha256(self.key.encode()).hexdigest()
 
     def set_rank(self, group_rank: int, ranks: list[int]) -> None:
         """Play another rank from now on (a hot spare's promotion)."""

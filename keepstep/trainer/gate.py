@@ -50,7 +50,12 @@ class Gate:
 
     def _before_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
         if not self._loop.in_block:
-            if self._session.live and self._session.groups.place is not Place.SETUP:
+            place = self._session.groups.place
+            # A checkpoint ahead of the first step makes the optimizer's state by an empty update (`get_state_dict`).
+            at_start = place is Place.SETUP or (
+                place is Place.ASIDE and self._session.machine.step_count == 0
+            )
+            if self._session.live and not at_start:
                 raise UsageError(
                     "optimizer.step() outside `with step:`: nobody could serve it again to a replacement. "
                     "Move it into the block."

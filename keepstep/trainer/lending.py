@@ -14,7 +14,7 @@ from keepstep.core.move_events import LendReady
 from keepstep.core.types import Generation
 from keepstep.core.worker_events import PlanDue
 from keepstep.errors import ProtectionError
-from keepstep.trainer.adapters.tensors import in_memory_order, local_part
+from keepstep.trainer.adapters.gradients import gradients_of
 from keepstep.trainer.offers import manifest_of, sums_of
 from keepstep.transfer import StateServer
 from keepstep.wire.tls import TlsFiles
@@ -129,7 +129,7 @@ class Lender:
         plan = session.machine.planned
         if plan is None or passed != plan.number or session.worker not in plan.donors:
             return
-        gradients = {} if self._forced else self._gradients()
+        gradients = {} if self._forced else gradients_of(session.protected.parameters())
         after = session.next_lineage
         manifest, buffers = manifest_of(
             session,
@@ -138,18 +138,11 @@ class Lender:
             tensors=gradients,
             extra={
                 "record": loop.recorder.payload,
+                "gradients": loop.recorder.gradients.matter,
                 "lineage": {"digest": after.digest, "step": after.step, "tail": list(after.tail)},
             },
         )
         self._offer(self._keys.switch, manifest, buffers)
-
-    def _gradients(self) -> dict[str, Any]:
-        """The reduced gradients as the optimizers will find them, by parameter; no copies."""
-        found = {}
-        for name, parameter in self._session.protected.parameters().items():
-            if parameter.grad is not None:
-                found[name] = in_memory_order(local_part(parameter.grad))
-        return found
 
     def prove(self) -> None:
         """After the update: what the target's state must be, bit for bit."""

@@ -12,23 +12,23 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.core.events import Resumed
 from keepstep.core.worker_events import BlockEnded, ServeState
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer import blame, device_waits, rng
-from keepstep.trainer.adapters.batches import clone, mutated, snapshot_versions
+from keepstep.trainer.adapters.batches import Served, clone
 from keepstep.trainer.data import Cursor
 from keepstep.trainer.description import FINGERPRINT_STEP, describe_state, is_due
 from keepstep.trainer.gate import Gate
 from keepstep.trainer.groups import Place
 from keepstep.trainer.proof import Proof
 from keepstep.trainer.record import Recorder
-from keepstep.trainer.recovery import Outcome, Recovery
+from keepstep.trainer.recovery import Outcome, Recovery, tell_resumed
 from keepstep.trainer.rehearsal import Rehearsal
 from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Released, Session
-from keepstep.trainer.state import StateExchange, drop_gradients
+from keepstep.trainer.state import StateExchange
 from keepstep.trainer.step import Step
+from keepstep.trainer.strays import Strays
 from keepstep.wire.page import Phase
 
 ALL_CLOSED = 1 << 30  # somebody passed every gate there is
@@ -38,19 +38,6 @@ LATE_CHANGE = (
     "this rank's own state changes between optimizer.step() and the next step: a rank that dies in that moment is "
     "continued from before the change. Draw random numbers and count inside the block, before optimizer.step()."
 )
-
-
-class Served:
-    """One batch of the step under way, with the random state that its block starts from."""
-
-    def __init__(self, batch: Any, state: dict[str, Any]) -> None:
-        self.batch = batch
-        self.rng = state
-        self.versions = snapshot_versions(batch)
-
-    def is_changed(self) -> bool:
-        """Whether the script has changed the batch in place."""
-        return bool(self.versions) and mutated(self.batch, self.versions)
 
 
 class Loop:
@@ -63,7 +50,7 @@ class Loop:
         *,
         cursor: Cursor | None,
         until: int | None,
-        become_rank: Callable[[Cursor | None], bool],
+        become_rank: Callable[[], bool],
         take_over: Callable[[], None],
     ) -> None:
         self.session = session
@@ -71,7 +58,8 @@ class Loop:
         limit = session.link.welcome.record_bytes
         self.recorder = Recorder(session.page, session.protected, limit, session.checks)
         self.recorder.on_record = session.keeper.send
-        self.exchange = StateExchange(session)
+        self.exchange = StateExchange(session, self.recorder)
+        self._strays = Strays(session)
         self.recovery = Recovery(
             session, lambda action: self.exchange.receive(action, self), self._serve_standing
         )
@@ -136,14 +124,18 @@ class Loop:
             session.page.enter(Phase.BETWEEN)  # it waits no longer: others may, for its first batch
         if self.session.rewind_due:
             self.session.rewind_due = False
-            self.recorder.put_back(session.machine.step_count)
+            self._put_back()
             self.gate.scalers.forget_step()
             self._micro = 0
-            if any(served.is_changed() for served in self._served):
+            if not all(served.is_intact() for served in self._served):
                 self._fetch_again()
             self._replay = deque(self._served)
         if self._replay:
             self._offer(self._start_cursor)
+
+    def _put_back(self) -> None:
+        self._strays.before_redo()
+        self.recorder.put_back(self.session.machine.step_count)
 
     def _serve(self) -> Step | None:
         """The next batch as a step; None at the end of the loop."""
@@ -167,7 +159,7 @@ class Loop:
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
-        """What the lost step was served is not what it was: take it from the loader once more."""
+        """What the lost step was served may not be what it was: take it from the loader once more."""
         assert self._cursor is not None
         assert self._start_cursor is not None
         self._cursor.restore(self._start_cursor)
@@ -180,10 +172,18 @@ class Loop:
         served = clone(batch) if self._clones_batches else batch
         return Step(self, number=number, micro=micro, index=self._batches + micro, batch=served)
 
+    def _place(self) -> dict[str, Any] | None:
+        """Where the loop stands behind the batches served so far. None: without a loader, and one for each step."""
+        if self._cursor is not None:
+            return self._cursor.state()
+        if self._batches == self.session.steps_done and len(self._served) <= 1:
+            return None
+        return {"served": self._batches + len(self._served)}
+
     def _boundary(self) -> None:
         """Between two steps: state may be copied from here on, and the record is taken."""
         session, machine = self.session, self.session.machine
-        cursor = self._start_cursor = self._cursor.state() if self._cursor is not None else None
+        cursor = self._start_cursor = self._place()
         if session.serving is not None:
             self._offer(cursor)
         if session.lender.active:
@@ -198,15 +198,16 @@ class Loop:
             self._warned_late = True
             session.say(LATE_CHANGE)
         self.recorder.remember(machine.step_count)
+        self._strays.step_begins()
 
     def _serve_standing(self, action: ServeState) -> None:
         """A donor computes nothing: whoever needs its state copies it at once, as the step under way found it."""
         if self._served:
-            self.recorder.put_back(self.session.machine.step_count)
+            self._put_back()
             rng.restore(self.recorder.start_rng)
             cursor = self._start_cursor
         else:
-            cursor = self._cursor.state() if self._cursor is not None else None
+            cursor = self._place()
         self.exchange.offer(action, cursor, self.session.closed_gates)
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
@@ -215,17 +216,17 @@ class Loop:
             action, session.serving = session.serving, None
             self.exchange.offer(action, cursor, session.closed_gates)
 
-    def stand_at(self, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
-        """Take over where a record stands: the data cursor and the gates passed after the loop."""
+    def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
+        """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
         self.session.closed_gates = closed_gates
+        self._strays.forget()
         self._served.clear()
         self._replay.clear()
         self.session.rewind_due = False
         self._micro = 0
         if self._cursor is not None and cursor is not None:
             self._cursor.restore(cursor, verify=own)
-            self._batches = self._cursor.batches_served
-        drop_gradients(self.session)
+        self._batches = step - closed_gates if cursor is None else cursor["served"]
         self.gate.scalers.forget_step()
 
     # ---- the block ------------------------------------------------------------------------------
@@ -292,7 +293,8 @@ class Loop:
         after = session.next_lineage
         if self.in_block:
             self.recorder.check_before_gate()
-        cursor = self._cursor.state() if self._cursor is not None else None
+            self._strays.before_gate()
+        cursor = self._place()
         self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
         if self.reports.waiting:
             assert session.rank is not None
@@ -335,7 +337,8 @@ class Loop:
         self._committed_ns = now_ns
         if session.resumption_due and not session.must_turn:
             session.resumption_due = False
-            self._send_resumed()
+            tell_resumed(session, self.reports)
+        self._strays.committed()
         self.proof.after_commit()
 
     # ---- the end --------------------------------------------------------------------------------
@@ -350,7 +353,7 @@ class Loop:
         self._served.clear()
         self._replay.clear()
         self.gate.passed = False
-        self._offer(self._cursor.state() if self._cursor is not None else None)
+        self._offer(self._place())
         steps = session.steps_done
         first = session.closed_gates == 0
         try:
@@ -379,22 +382,5 @@ class Loop:
             if session.must_turn:
                 self.recover()
             elif session.serving is not None:
-                targets = session.serving.targets
-                self._offer(self._cursor.state() if self._cursor is not None else None)
-                self.exchange.await_copies(targets)
-
-    def _send_resumed(self) -> None:
-        """The first committed step of a generation: told to the controller, and stamped in the reports."""
-        session = self.session
-        assert session.rank is not None
-        line = {
-            "resumed": True,
-            "step": session.machine.step_count - 1,
-            "generation": session.generation_number,
-        }
-        self.reports.write(session.rank, line)
-        session.link.send(
-            Resumed(
-                worker=session.worker, generation=session.generation_number, step=session.machine.step_count
-            )
-        )
+                self._offer(self._place())
+                self.exchange.await_copies()

@@ -33,6 +33,7 @@ def manifest_of(
     held = session.protected.tensors() if tensors is None else tensors
     content = {
         "values": session.protected.values(),
+        "modes": session.protected.modes.take(),
         "cursor": cursor,
         "closed": closed_gates,
         "rng": rng.capture(),

@@ -18,6 +18,7 @@ from keepstep.errors import UsageError
 from keepstep.trainer import niceness
 from keepstep.trainer.adapters import resets
 from keepstep.trainer.adapters.rerank import Reranker
+from keepstep.trainer.adapters.samplers import set_sampler_rank
 from keepstep.trainer.adapters.tensors import storage_key
 from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.groups import Place
@@ -27,7 +28,6 @@ from keepstep.wire.messages import WHOLE, JournalKept
 from keepstep.wire.page import Phase
 
 if TYPE_CHECKING:
-    from keepstep.trainer.data import Cursor
     from keepstep.trainer.session import Session
 
 JOURNAL_TIMEOUT_S = 3600.0  # a large model is loaded and compiled meanwhile
@@ -79,13 +79,19 @@ class Promotion:
     """What a rehearsed spare does until, and when, it has a rank."""
 
     def __init__(
-        self, session: Session, rehearsed_rank: int, on_rank_change: Callable[[int, int], None] | None
+        self,
+        session: Session,
+        rehearsed_rank: int,
+        on_rank_change: Callable[[int, int], None] | None,
+        *,
+        symmetric: bool,
     ):
+        self.symmetric = symmetric
         self._session = session
         self._rehearsed_rank = rehearsed_rank
         self._on_rank_change = on_rank_change
 
-    def become_rank(self, cursor: Cursor | None) -> bool:
+    def become_rank(self) -> bool:
         """Park hot until a generation names this worker (at once when it is named), then join it.
 
         False: it has become the rank whose living player it is to follow first.
@@ -103,13 +109,13 @@ class Promotion:
             niceness.step_back()
             assert session.prepare is not None
             if session.prepare.rank != self._rehearsed_rank:
-                self._change_rank(reranker, cursor, session.prepare.rank)
+                self._change_rank(reranker, session.prepare.rank)
             return False
         niceness.step_forward()
         rank = generation.rank_of(session.worker)
         assert rank is not None
         if rank != self._rehearsed_rank:
-            self._change_rank(reranker, cursor, rank)
+            self._change_rank(reranker, rank)
             session.tell(CopyStarted())  # state that was copied ahead is another rank's
         session.learn_shard()
         session.groups.journal = None
@@ -118,11 +124,13 @@ class Promotion:
         session.join()
         return True
 
-    def _change_rank(self, reranker: Reranker, cursor: Cursor | None, rank: int) -> None:
+    def _change_rank(self, reranker: Reranker, rank: int) -> None:
         old = self._rehearsed_rank
         try:
             reranker.check(old, rank)
             reranker.apply(old, rank)
+            hooked = self._on_rank_change is not None
+            set_sampler_rank(reranker.samplers, old, rank, self._session.world_size, hooked=hooked)
         except UsageError as error:
             self._session.leave(f"built as rank {old}, it cannot become rank {rank}: {error}")
         own = [group.key for group in self._session.groups]
@@ -137,8 +145,6 @@ class Promotion:
                 f"built as rank {old} it has other parameters than rank {rank}: "
                 "init(symmetric=True) needs the same model on every rank, not the stages of a pipeline"
             )
-        if cursor is not None:
-            cursor.set_rank(old, rank, self._session.world_size)
         set_rank_environment(rank)
         if self._on_rank_change is not None:
             self._on_rank_change(old, rank)

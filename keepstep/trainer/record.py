@@ -8,15 +8,13 @@ memory stays what a redo needs: values, buffers and gradients as the step found 
 from __future__ import annotations
 
 import struct
-import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
-
-import torch
 
 from keepstep.errors import UsageError, WireError
 from keepstep.trainer import rng, values
 from keepstep.trainer.adapters.containers import Seats, reseat, seats
+from keepstep.trainer.adapters.gradients import OldGradients
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.checks import Checks
 from keepstep.wire.page import MOST_RECORD_BYTES, Page
@@ -28,6 +26,15 @@ _PART = struct.Struct("<8sI")
 # A record above the limit is refused while the script is new; later it costs protection, not the training.
 REFUSED_STEPS = 3
 _MAGIC = b"KSR2"
+
+CHANGED_EARLY = (
+    "{name} ({size}) is changed in place before optimizer.step(): a step that is served again "
+    "would change it twice. Change it after optimizer.step(), or keep it out of run.protect()."
+)
+MORE_PARAMETERS = (
+    "its optimizers hold other parameters than when training began, and a replacement would not: add every "
+    "parameter group before run.steps() (a frozen parameter may be in one)"
+)
 
 Pieces = tuple[bytes, dict[str, bytes]]  # the rest, and the generators' states
 
@@ -103,7 +110,8 @@ class Recorder:
         self._checks = checks
         self._protected = protected
         self._record_bytes = record_bytes
-        self._recorded_buffers: list[str] = []
+        self.small_bytes = record_bytes // 4  # a buffer of at most this size may change in forward
+        self._recorded_buffers: set[str] = set()
         self._packer = rng.Packer()
         self._plain_rest: dict[int, bytes] = {}
         self._written: Pieces = (b"", {})
@@ -113,12 +121,9 @@ class Recorder:
         self._values: dict[str, Any] = {}
         self._per_rank: dict[str, Any] = {}
         self._seats: Seats = []
-        self._buffers: dict[str, torch.Tensor] = {}
-        self._clean = True  # no parameter had a gradient at the step's start
-        self._had_gradient: list[bool] = []
-        self._gradients: list[torch.Tensor | None] = []
-        self._stale: list[weakref.ref[torch.Tensor] | None] = []
-        self._keeps_gradients = False
+        self._modes = b""
+        self._trained_count = len(protected.parameters())
+        self.gradients = OldGradients()
         self.late_changes = False
         self.on_record: Callable[[str, int, str, bytes], None] | None = (
             None  # sees a record before the page does
@@ -128,7 +133,7 @@ class Recorder:
     @property
     def recorded_buffers(self) -> tuple[str, ...]:
         """Names of the buffers that this rank changes in forward: they are its own."""
-        return tuple(self._recorded_buffers)
+        return tuple(sorted(self._recorded_buffers))
 
     @property
     def payload(self) -> bytes:
@@ -150,7 +155,7 @@ class Recorder:
                 self._plain_rest = {closed_gates: _packed_rest(None, closed_gates, {}, {})}
             return self._plain_rest[closed_gates]
         buffers = self._protected.buffers() if self._recorded_buffers else {}
-        own = {name: buffers[name] for name in self._recorded_buffers}
+        own = {name: buffer for name, buffer in buffers.items() if name in self._recorded_buffers}
         return _packed_rest(cursor, closed_gates, own, per_rank)
 
     def write_start(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
@@ -209,11 +214,8 @@ class Recorder:
 
     def load_buffers(self, record: dict[str, Any]) -> None:
         """Only what forward changes in place, as the record has it."""
-        buffers = self._protected.buffers()
-        with torch.no_grad():
-            for name, tensor in record["buffers"].items():
-                buffers[name].copy_(tensor)
-        self._recorded_buffers = sorted(set(self._recorded_buffers) | set(record["buffers"]))
+        self._protected.module_buffers.load(record["buffers"])
+        self._recorded_buffers.update(record["buffers"])
 
     # ---- within the process ---------------------------------------------------------------------
 
@@ -223,21 +225,15 @@ class Recorder:
         self._values = self._protected.values(state=False)
         self._per_rank = self._protected.per_rank_values() if self._protected.per_rank else {}
         self._seats = seats([*self._protected.others.values(), *self._protected.per_rank.values()])
-        if self._recorded_buffers:
-            buffers = self._protected.buffers()
-            self._buffers = {name: buffers[name].detach().clone() for name in self._recorded_buffers}
+        self._modes = self._protected.modes.take()
         self._protected.watch_mutations()
-        gradients = [parameter.grad for parameter in self._protected.trained]
-        self._clean = gradients.count(None) == len(gradients)  # the usual case
-        if not self._clean:
-            self._had_gradient = [gradient is not None for gradient in gradients]
-            self._stale = [None if gradient is None else weakref.ref(gradient) for gradient in gradients]
-            if self._keeps_gradients:
-                self._gradients = [None if g is None else g.detach().clone() for g in gradients]
+        self._protected.module_buffers.copy(self._recorded_buffers, self.small_bytes)
+        self.gradients.remember(self._protected.trained)
 
     def forget(self) -> None:
         """Another state takes this one's place, perhaps at the same step: nothing is put back into that."""
         self._remembered_step = -1
+        self._protected.module_buffers.forget()
 
     def put_back(self, step: int) -> None:
         """Before a redo of `step`: the state of its start (random generators are the loop's business)."""
@@ -247,16 +243,9 @@ class Recorder:
         self._protected.load_values(self._values)
         if self._per_rank:
             self._protected.load_per_rank_values(self._per_rank)
-        with torch.no_grad():
-            if self._buffers:
-                buffers = self._protected.buffers()
-                for name, tensor in self._buffers.items():
-                    buffers[name].copy_(tensor)
-            for index, parameter in enumerate(self._protected.trained):
-                if self._clean or not self._keeps_gradients or not self._had_gradient[index]:
-                    parameter.grad = None  # zeroing would turn -0.0 into 0.0
-                elif (kept := self._gradients[index]) is not None:
-                    parameter.grad = kept.clone()
+        self._protected.modes.give(self._modes)
+        self._protected.module_buffers.put_back(self._recorded_buffers)
+        self.gradients.put_back(self._protected.trained)
 
     def check_before_gate(self) -> None:
         """Look at what forward changed in place: small buffers join the record, the rest is refused."""
@@ -264,20 +253,12 @@ class Recorder:
             if name in self._recorded_buffers:
                 continue
             tensor = self._protected.buffers().get(name)
-            if tensor is None or tensor.nbytes > self._record_bytes // 4:
+            if tensor is None or tensor.nbytes > self.small_bytes:
+                if self._remembered_step == 0:
+                    continue  # initialised by the first forward, which is never served again
                 size = "a parameter" if tensor is None else f"{tensor.nbytes} bytes"
-                raise UsageError(
-                    f"{name} ({size}) is changed in place before optimizer.step(): a step that is served again "
-                    "would change it twice. Change it after optimizer.step(), or keep it out of run.protect()."
-                )
-            self._recorded_buffers = sorted([*self._recorded_buffers, name])
-        if (
-            not self._clean
-            and not self._keeps_gradients
-            and any(
-                old is not None and parameter.grad is not None and old() is parameter.grad
-                for old, parameter in zip(self._stale, self._protected.trained, strict=False)
-            )
-        ):
-            # The block neither drops the old gradients nor starts without any: a redo needs them.
-            self._keeps_gradients = True
+                raise UsageError(CHANGED_EARLY.format(name=name, size=size))
+            self._recorded_buffers.add(name)
+        if len(self._protected.trained) != self._trained_count:
+            self._checks.failed("optimizer", MORE_PARAMETERS, self._remembered_step)
+        self.gradients.look(self._protected.trained)

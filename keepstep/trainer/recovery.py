@@ -8,7 +8,6 @@ worker's state looks is `keepstep.trainer.state`'s affair.
 from __future__ import annotations
 
 import enum
-import hashlib
 import json
 import time
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from keepstep.core.events import StateReceived, VerdictReached
+from keepstep.core.events import Resumed, StateReceived, VerdictReached
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker_events import (
     ApplyUpdate,
@@ -38,6 +37,7 @@ from keepstep.trainer.adapters import resets
 from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.gloo import GlooFabric
 from keepstep.trainer.node_gate import NodeGate
+from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.store import AgentStore
 from keepstep.wire import codec
@@ -130,12 +130,25 @@ def connect_group(session: Session, group: Any) -> None:
     """Give one elastic group an inner group of the session's generation."""
     assert session.store is not None
     assert session.fabric is not None
-    name = hashlib.sha256(group.key.encode()).hexdigest()  # the key names every rank: thousands of them
-    with session.store.connecting(f"group/{name}", group.size()) as store:
+    with session.store.connecting(f"group/{group.short_key}", group.size()) as store:
         inner = session.fabric.connect(store, group.getRank(), group.size(), GROUP_TIMEOUT_S)
     group.connected(inner, session.page.generation)
     if session.node_gate is None:  # else the agent sees every rank's end
         session.fabric.watch()
+
+
+def tell_resumed(session: Session, reports: Reports) -> None:
+    """The first committed step of a generation: told to the controller, and stamped in the reports."""
+    assert session.rank is not None
+    line = {
+        "resumed": True,
+        "step": session.machine.step_count - 1,
+        "generation": session.generation_number,
+    }
+    reports.write(session.rank, line)
+    session.link.send(
+        Resumed(worker=session.worker, generation=session.generation_number, step=session.machine.step_count)
+    )
 
 
 class Recovery:
@@ -219,7 +232,10 @@ class Recovery:
         resets.reset(modules)
         buckets.hand_over(modules)
         open_fabric(session, generation)
+        assert session.store is not None
+        buckets.tell_layouts(session.store)
         meet(session, generation)
+        buckets.adopt_layouts(session.store)
         if session.worker in generation.ranks:  # a donor only lends its state
             for group in session.groups:
                 connect_group(session, group)

@@ -29,9 +29,7 @@ def _steps_needed() -> int:
 class Rehearsal:
     """The sandbox's steps. `become_rank`: park until there is a rank; False: first follow its living player."""
 
-    def __init__(
-        self, loop: Loop, cursor: Cursor | None, become_rank: Callable[[Cursor | None], bool]
-    ) -> None:
+    def __init__(self, loop: Loop, cursor: Cursor | None, become_rank: Callable[[], bool]) -> None:
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
@@ -49,7 +47,7 @@ class Rehearsal:
             if self._cursor is not None:
                 self._cursor.restart()
             self._loop.reports.drop()
-            if self._become_rank(self._cursor):
+            if self._become_rank():
                 self._shadow.settle(self._loop)
                 return None
         batch = None

@@ -11,7 +11,6 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-import torch
 import torch.distributed as dist
 
 from keepstep.core.actions import Prepare
@@ -21,11 +20,11 @@ from keepstep.core.types import Lineage
 from keepstep.core.worker_events import CopyStarted, StateAdopted
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.trainer import niceness, rng, values
-from keepstep.trainer.adapters.tensors import in_memory_order, local_part
+from keepstep.trainer.adapters.gradients import fit_gradients
 from keepstep.trainer.lending import Keys
 from keepstep.trainer.offers import sums_of
 from keepstep.trainer.record import parted
-from keepstep.trainer.state import COPY_TIMEOUT_S, copy_in_place
+from keepstep.trainer.state import COPY_TIMEOUT_S, copy_in_place, take_values
 from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, receive, tell_source
 from keepstep.transfer.staging import Landing
 from keepstep.wire.page import Phase
@@ -190,18 +189,9 @@ class Shadow:
         if switch.step != self._held:
             return False
         content = values.from_bytes(switch.values)
-        parameters = session.protected.parameters()
-        named = {spec.name for spec in switch.tensors}
         try:
-            for name, parameter in parameters.items():
-                if name not in named:
-                    parameter.grad = None
-                elif parameter.grad is None:
-                    parameter.grad = torch.zeros_like(parameter)
-            landing = Landing(
-                in_memory_order(local_part(parameters[spec.name].grad))  # type: ignore[arg-type]
-                for spec in switch.tensors
-            )
+            gradients = fit_gradients(session.protected.parameters(), {spec.name for spec in switch.tensors})
+            landing = Landing(gradients[spec.name] for spec in switch.tensors)
             token = session.identity.token
             self._crossed = receive(
                 [self._address],
@@ -220,7 +210,7 @@ class Shadow:
             session.say(f"the gradients of step {switch.step} did not come: {error}")
             session.tell(CopyStarted())  # what is held is a step too old
             return False
-        session.protected.load_values(content["values"])
+        take_values(session, step.loop.recorder, content)
         step.number = switch.step
         self._switch = content
         return True
@@ -266,7 +256,7 @@ class Shadow:
         if content is None or not session.machine.has_state:
             return
         record = loop.recorder.load(content["record"])
-        loop.stand_at(record["cursor"], record["closed"], own=True)
+        loop.stand_at(session.machine.step_count, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         session.page.step = session.machine.step_count
         session.link.send(

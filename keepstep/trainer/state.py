@@ -15,7 +15,9 @@ import torch
 from keepstep.core.worker_events import CopyCompleted, CopyStarted, ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.trainer import rng, values
+from keepstep.trainer.adapters.gradients import fit_gradients, gradients_of
 from keepstep.trainer.offers import manifest_of
+from keepstep.trainer.record import Recorder
 from keepstep.trainer.recovery import Copied
 from keepstep.transfer import Manifest, Received, StateServer, fetch_manifest, receive
 from keepstep.transfer.staging import Landing
@@ -32,8 +34,10 @@ COPY_TIMEOUT_S = 3600.0
 class StateExchange:
     """Serves and receives state for one session."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, recorder: Recorder) -> None:
         self._session = session
+        self._recorder = recorder
+        self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
         self._server: StateServer | None = None
         self._offered: str | None = None
         self.offers = False  # whether there is anything to withdraw
@@ -54,21 +58,39 @@ class StateExchange:
                 on_chunk=session.faults.as_source,
             )
         session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
-        manifest, buffers = manifest_of(session, cursor, closed_gates, lineage=lineage.digest)
+        manifest, buffers = manifest_of(
+            session,
+            cursor,
+            closed_gates,
+            tensors=self._standing(),
+            extra={"gradients": self._recorder.gradients.matter},
+            lineage=lineage.digest,
+        )
         key = f"{session.generation_number}/{lineage.digest}"
         self.withdraw()
         self._server.offer(key, manifest, buffers)
-        self._offered, self.offers = key, True
+        self._offered, self.offers, self._targets = key, True, action.targets
+
+    def _standing(self) -> dict[str, torch.Tensor]:
+        """The state's tensors; copies of those that this worker's next step may change while they are read."""
+        protected, recorder = self._session.protected, self._recorder
+        tensors = protected.tensors()
+        buffers = tensors.keys() & protected.buffers().keys()
+        moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
+        if recorder.gradients.matter:
+            moving |= gradients_of(protected.parameters())
+        return tensors | {name: tensor.to("cpu", copy=True) for name, tensor in moving.items()}
 
     def withdraw(self) -> None:
         """The update is about to change everything: serve no longer."""
         if self._offered is not None and self._server is not None:
             self._server.withdraw(self._offered)
-            self._offered, self.offers = None, False
+            self._offered, self.offers, self._targets = None, False, ()
 
-    def await_copies(self, targets: tuple[int, ...]) -> None:
-        """Wait until the targets hold their state (or something newer happens): for a source that ends."""
+    def await_copies(self) -> None:
+        """Wait until the targets hold their state (or something newer happens): for a source that ends, or may change it."""
         session = self._session
+        targets, self._targets = self._targets, ()
         try:
             for target in targets:
                 assert session.store is not None
@@ -95,7 +117,8 @@ class StateExchange:
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, OFFER_TIMEOUT_S, tls=tls, cancelled=session.copying)
         session.tell(CopyStarted())
-        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own)
+        gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
+        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own, gradients)
         bit_exact = self._become(manifest, lineage.digest, loop)
         session.tell(CopyCompleted())
         session.page.step = session.machine.step_count  # its death is one at this step, not at its first
@@ -107,17 +130,17 @@ class StateExchange:
         session = self._session
         shared = values.from_bytes(manifest.values)
         loop.recorder.forget()
-        session.protected.load_values(shared["values"])
+        take_values(session, loop.recorder, shared)
         rank = session.rank
         assert rank is not None
         answer = session.link.fetch("record", rank, lineage=lineage)
         if answer.data is None:
             session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
-            loop.stand_at(shared["cursor"], shared["closed"], own=False)
+            loop.stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
         record = loop.recorder.load(answer.data)
-        loop.stand_at(record["cursor"], record["closed"], own=True)
+        loop.stand_at(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True
 
@@ -129,13 +152,16 @@ def copy_in_place(
     manifest: Manifest,
     tls: ssl.SSLContext | None,
     own: dict[str, torch.Tensor] | None = None,
+    gradients: dict[str, torch.Tensor] | None = None,
 ) -> Received:
     """Copy a state's tensors over this worker's own. Raises what transfer raises, and UsageError.
 
-    `own`: the protected tensors, where they are known already.
+    `own`: the protected tensors, where they are known already. `gradients`: where those go that the manifest names.
     """
     spec = {tensor.name: (tensor.dtype, tensor.shape) for tensor in manifest.tensors}
-    tensors = session.protected.ensure(spec, own)
+    gradients = gradients or {}
+    state = {name: shape for name, shape in spec.items() if name not in gradients}
+    tensors = session.protected.ensure(state, own) | gradients
     missing = [spec.name for spec in manifest.tensors if spec.name not in tensors]
     if missing:
         raise ProtectionError(f"this worker has no {missing[0]}: does the script build the same model?")
@@ -155,10 +181,8 @@ def copy_in_place(
     return result
 
 
-def drop_gradients(session: Session) -> None:
-    """A rank that received its state starts the step without gradients."""
-    for optimizer in session.protected.optimizers.values():
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if isinstance(parameter, torch.Tensor):
-                    parameter.grad = None
+def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
+    """What a source's manifest says of its state besides tensors."""
+    session.protected.load_values(shared["values"])
+    session.protected.modes.give(shared["modes"])
+    recorder.gradients.matter = shared["gradients"]

@@ -34,7 +34,9 @@ class Step:
     def aside(self) -> Aside:
         """For evaluation, reductions for logs and checkpoints, before the block: served again after a
         failure, together with the step."""
-        return Aside(self.loop)
+        # Behind a committed block nothing is served again: a replacement would never come to its collectives.
+        behind = self._entered and self.loop.gate.passed
+        return Aside(self.loop, Place.OUTSIDE if behind else Place.ASIDE)
 
     def __enter__(self) -> Any:
         if self._entered:
@@ -54,8 +56,9 @@ class Step:
 class Aside:
     """Collectives in here raise while the job recovers; the aside swallows that."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: Loop, place: Place) -> None:
         self._loop = loop
+        self._place = place
 
     def __enter__(self) -> None:
         loop = self._loop
@@ -63,8 +66,11 @@ class Aside:
             raise UsageError("step.aside() inside `with step:`: it stands before the block.")
         if loop.session.rehearsing:
             return
+        if loop.exchange.offers:  # an evaluation may swap other weights in
+            loop.session.page.enter(Phase.WAITING)
+            loop.exchange.await_copies()
         loop.session.page.enter(Phase.ASIDE)
-        loop.session.groups.settle(place=Place.ASIDE)
+        loop.session.groups.settle(place=self._place)
         loop.session.faults.at("aside")
 
     def __exit__(

@@ -52,6 +52,9 @@ PIECES: dict[str, str] = {
     f"{_DIST}.distributed_c10d._new_group_with_tag": GROUPS,
     f"{_DIST}.distributed_c10d._tensor_to_object": GROUPS,
     f"{_DIST}.Reducer._update_process_group": GROUPS,
+    f"{_DIST}.Reducer._push_all_rebuilt_params": RESET,
+    f"{_DIST}.Reducer._rebuild_buckets": RESET,
+    "torch._dynamo.trace_rules.add": GROUPS,
     f"{_DIST}.Store": GROUPS,
     f"{_DIST}.PrefixStore": GROUPS,
     f"{_DIST}.ProcessGroupGloo": FREE,
@@ -105,6 +108,7 @@ OF_OBJECTS: dict[str, str] = {
     "DeviceMesh._layout": RERANK,
     "DeviceMesh._rank_map": RERANK,
     "DeviceMesh._coordinate_on_dim": RERANK,
+    "DistributedDataParallel._comm_hooks": REDO,
     "FSDPState._is_root": RESET,
     "FSDPState._fsdp_param_groups": RESET,
     "FSDPParam.unsharded_accumulated_grad": RESET,
@@ -277,6 +281,7 @@ def _use_ddp() -> None:
     wrappers.note_new_ones()
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
     _look_at("Module", model)
+    _look_at("DistributedDataParallel", model)
     if model not in wrappers.with_built():
         raise RuntimeError("a new wrapper was not noted")
     buckets.hand_over([model])

@@ -38,7 +38,7 @@ PHASES = {
     "between": ("BETWEEN",),
     "aside": ("ASIDE",),
     "vote": ("WAITING",),
-    "transfer_source": ("BETWEEN", "STEP", "GATE"),
+    "transfer_source": ("BETWEEN", "STEP", "GATE", "WAITING"),  # it waits for the copy ahead of an aside
     "transfer_target": ("WAITING",),
 }
 

@@ -14,7 +14,7 @@ import sys, torch, torch.distributed as dist, keepstep
 from torch import nn
 from keepstep.errors import UsageError
 from keepstep.trainer.ends import own_line
-run = keepstep.init()
+run = keepstep.init(symmetric=True)
 model = nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 def protect(done=[]):
@@ -42,6 +42,34 @@ REFUSED = {
         PROTECT + "for step in run.steps(until=3):\n    dist.all_reduce(torch.ones(1))\n    with step:\n"
         "        update()\n",
         "outside a step",
+    ),
+    "a collective in an aside behind the block": (
+        PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
+        "    with step.aside():\n        dist.barrier()\n",
+        "at the head of the iteration",
+    ),
+    "weights changed behind the block": (
+        PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
+        "    model.weight.data.mul_(0.9)\n",
+        "model.weight is changed behind `with step:`",
+    ),
+    "weights changed through .data ahead of the update": (
+        PROTECT + "for step in run.steps(until=3):\n    with step:\n"
+        "        model.weight.data = model.weight.data * 0.9; update()\n",
+        "model.weight (a parameter) is changed in place before optimizer.step()",
+    ),
+    "a communication hook with a state of its own": (
+        "from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook\n"
+        "wrapper = nn.parallel.DistributedDataParallel(model)\n"
+        "wrapper.register_comm_hook(PowerSGDState(None), powerSGD_hook)\n" + PROTECT + "run.steps(until=3)\n",
+        "PowerSGDState of DDP's communication hook is not protected",
+    ),
+    "a sharded teacher that a hot spare would not receive": (
+        "from torch.distributed.fsdp import fully_shard\n"
+        "teacher = fully_shard(nn.Linear(4, 4).requires_grad_(False), mesh=dist.init_device_mesh('cpu', (1,)))\n"
+        + PROTECT
+        + "run.steps(until=3)\n",
+        "is sharded and not protected",
     ),
     "a group made after setup": (
         PROTECT

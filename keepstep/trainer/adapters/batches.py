@@ -1,44 +1,62 @@
 """Whether the user's step changed its batch in place, and a copy to serve instead.
 
-A step that is redone must see the batch as it was served. Walks dicts, lists, tuples, named tuples,
-dataclasses; leaves that are no tensors are taken to be immutable.
+A step that is redone must see the batch as it was served. Walks dicts, lists, tuples, named tuples and
+dataclasses; into other objects and numpy arrays it cannot look, and says so.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+import operator
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from keepstep.trainer.adapters.containers import IMMUTABLE
+from keepstep.trainer.adapters.tensors import version
 
-def _leaves(batch: Any) -> Iterator[Tensor]:
-    """The tensors of a nested batch, always in the same order."""
-    if isinstance(batch, Tensor):
-        yield batch
-    elif isinstance(batch, Mapping):
-        for value in batch.values():
-            yield from _leaves(value)
+
+class Served:
+    """One batch of the step under way. `rng`: the random state that its block starts from."""
+
+    def __init__(self, batch: Any, rng: dict[str, Any]) -> None:
+        self.batch = batch
+        self.rng = rng
+        self._leaves = _leaves(batch, [])  # held: a new object may get the id of one that is gone
+        self._versions = _versions(self._leaves)
+
+    def is_changed(self) -> bool:
+        """Whether a tensor was changed in place since, or anything replaced, added or removed."""
+        now = _leaves(self.batch, [])
+        same = len(now) == len(self._leaves) and all(map(operator.is_, now, self._leaves))
+        return not same or _versions(now) != self._versions
+
+    def is_intact(self) -> bool:
+        """Whether it is known to be what it was."""
+        plain = all(type(leaf) in IMMUTABLE or isinstance(leaf, Tensor) for leaf in self._leaves)
+        return plain and not self.is_changed()
+
+
+def _leaves(batch: Any, found: list[Any]) -> list[Any]:
+    """`found` with all that a nested batch holds, keys too, always in the same order."""
+    if type(batch) in IMMUTABLE or isinstance(batch, Tensor):
+        found.append(batch)
     elif isinstance(batch, (list, tuple)):
         for value in batch:
-            yield from _leaves(value)
+            _leaves(value, found)
+    elif isinstance(batch, Mapping):
+        _leaves(list(batch.items()), found)
     elif dataclasses.is_dataclass(batch) and not isinstance(batch, type):
-        for field in dataclasses.fields(batch):
-            yield from _leaves(getattr(batch, field.name))
+        _leaves([getattr(batch, field.name) for field in dataclasses.fields(batch)], found)
+    else:
+        found.append(batch)
+    return found
 
 
-def snapshot_versions(batch: Any) -> tuple[tuple[int, int], ...]:
-    """Identity and version of every tensor in `batch`, to compare with later."""
-    if batch is None:
-        return ()
-    return tuple([(id(leaf), leaf._version) for leaf in _leaves(batch) if not leaf.is_inference()])
-
-
-def mutated(batch: Any, versions: tuple[tuple[int, int], ...]) -> bool:
-    """True when a tensor of `batch` was changed in place, replaced, added or removed since."""
-    return snapshot_versions(batch) != versions
+def _versions(leaves: list[Any]) -> list[int]:
+    return [version(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
 
 
 def clone(batch: Any) -> Any:

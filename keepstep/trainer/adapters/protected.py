@@ -9,29 +9,26 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters import refusals, stateful
+from keepstep.trainer.adapters.buffers import Buffers
 from keepstep.trainer.adapters.containers import copied
-from keepstep.trainer.adapters.fingerprint import digest
 from keepstep.trainer.adapters.fitting import Shape, fit_state, fits, refuse_other_shapes
+from keepstep.trainer.adapters.modes import Modes, extra_states
 from keepstep.trainer.adapters.optimizers import group_values, load_group, parts
 from keepstep.trainer.adapters.parameter_names import ParameterNames
 from keepstep.trainer.adapters.tensors import (
     in_memory_order,
     local_part,
     storage_key,
-    version,
     versions,
 )
-from keepstep.trainer.adapters.wrappers import find_wrappers, with_built
-
-_COMPARED_STEPS = 3
-_COMPARED_BYTES = 256 << 20
+from keepstep.trainer.adapters.wrappers import find_wrappers, reshard, with_built
 
 _TENSORS = frozenset({Tensor})
 
@@ -45,18 +42,16 @@ class Protected:
         self.others: dict[str, Any] = {}  # replicated: the same on every rank
         self.per_rank: dict[str, Any] = {}  # one copy: belongs into this rank's record
         self._names = ParameterNames()
-        self._buffer_slots: list[tuple[str, dict[str, Tensor | None], str]] | None = None
+        self._shards: dict[str, Tensor] = {}  # in their place a module may show what it has gathered
+        self._buffers: Buffers | None = None
+        self._modes: Modes | None = None
         self._watched: list[tuple[str, Tensor]] | None = None
         self._watched_count = -1
         self._watched_tensors: list[Tensor] = []
         self._plainly_watched = False
         # The optimizers' parameters, each once, in an order that lasts as long as their number: since the last watch.
         self.trained: list[Tensor] = []
-        self._running: set[str] | None = None
         self._versions: list[int] = []
-        self._buffers_then: dict[str, tuple[Tensor, int]] = {}
-        self._contents: dict[str, Tensor] = {}
-        self._compared_steps = 0
 
     # ---- what is protected ----------------------------------------------------------------------
 
@@ -74,12 +69,13 @@ class Protected:
         elif isinstance(value, nn.Module):
             refusals.refuse_empty_module(name, value)
             self.modules[name] = value
-            self._buffer_slots = self._watched = self._running = None
+            self.per_rank |= extra_states(name, value)  # forward changes it, as it does a buffer
+            self._buffers = self._watched = self._modes = None
         elif isinstance(value, Optimizer):
             for part, optimizer in parts(name, value).items():
                 refusals.refuse_optimizer(part, optimizer)
                 self.optimizers[part] = optimizer
-            self._watched = None
+            self._watched = self._modes = None
         else:
             stateful.refuse_stateless(name, value)
             self.others[name] = value
@@ -99,12 +95,20 @@ class Protected:
                     f"run.protect({name}=...): something is already protected under this name: choose another one"
                 )
 
-    def check(self) -> None:
-        """Refuse what cannot be kept (call once, when training begins). Raises UsageError, by name."""
+    def check(self, *, symmetric: bool = False) -> None:
+        """Refuse what cannot be kept (call once, when training begins). Raises UsageError, by name.
+
+        `symmetric`: a spare may be built as one rank and become another.
+        """
+        reshard()
+        self._shards = {name: one for name, one in self._watched_parameters() if isinstance(one, DTensor)}
         refusals.refuse_untrained(self.modules, self.optimizers)
-        refusals.refuse_lost_buffers(
-            find_wrappers(with_built()), self.optimizers, self.whole_tensors().values()
-        )
+        wrappers = find_wrappers(with_built())
+        kept = self.whole_tensors().values()
+        refusals.refuse_lost_buffers(wrappers, self.optimizers, kept)
+        if symmetric:
+            refusals.refuse_foreign_shards(wrappers, kept)
+        refusals.refuse_hook_states(wrappers, [*self.others.values(), *self.per_rank.values()])
         refusals.refuse_optimizer_in_backward(self.optimizers)
         for name, value in self.others.items():
             stateful.refuse_unpackable(name, stateful.take(value))
@@ -142,7 +146,7 @@ class Protected:
             add(names[id(parameter)], parameter)
         for prefix, module in self.modules.items():
             for name, parameter in module.named_parameters(prefix):
-                add(name, parameter)
+                add(name, self._shards.get(name, parameter))
         for owner, parameter, key, value in self._optimizer_state():
             if isinstance(value, Tensor):
                 add(f"{owner}/{names[id(parameter)]}/{key}", value)
@@ -166,33 +170,39 @@ class Protected:
         """Create missing and drop superfluous optimizer state, so that a copy can be received in place: into `tensors()`,
         which is returned. `own`: what that was just now.
 
-        Raises UsageError when a parameter or buffer has another shape or dtype than its twin's.
+        Buffers take their twins' shapes. Raises UsageError when a parameter has another shape or dtype than its twin's.
         """
         own = self.tensors() if own is None else own
         if own.keys() == spec.keys() and all(fits(own[name], shape) for name, shape in spec.items()):
             return own  # whoever has rehearsed
         fit_state(self.optimizers, self._parameter_names(), spec)
-        own = self.tensors()
+        renewed = self.module_buffers.fit(spec)
+        own = self.tensors() | renewed
         refuse_other_shapes(own, spec)
         return own
 
     def buffers(self) -> dict[str, Tensor]:
         """All module buffers by name (BatchNorm's running statistics differ per rank: record them)."""
-        if self._buffer_slots is None:
-            self._buffer_slots = list(self._find_buffer_slots())
-        return {
-            name: buffer for name, slots, key in self._buffer_slots if (buffer := slots.get(key)) is not None
-        }
+        return self.module_buffers.now()
 
-    def _find_buffer_slots(self) -> Iterator[tuple[str, dict[str, Tensor | None], str]]:
-        """Where each buffer is looked up: walking all modules at every step would cost too much."""
-        seen: set[int] = set()
-        for prefix, module in self.modules.items():
-            for path, part in module.named_modules(prefix=prefix):
-                for key, buffer in part._buffers.items():
-                    if buffer is None or id(buffer) not in seen:
-                        seen.add(id(buffer))
-                        yield f"{path}.{key}", part._buffers, key
+    @property
+    def module_buffers(self) -> Buffers:
+        """The buffers' places, and what becomes of them in a step."""
+        self._buffers = self._buffers or Buffers(self.modules)
+        return self._buffers
+
+    @property
+    def modes(self) -> Modes:
+        """What trains. Twins are not compared by it: only rank 0 may ever have called `eval()` on an averaged model."""
+        self._modes = self._modes or Modes(self.modules.values(), self.parameters().values())
+        return self._modes
+
+    def weights(self) -> list[list[tuple[str, Tensor]]]:
+        """All parameters with their names, in kinds that change alike: each module's trained ones, and its others."""
+        kinds: dict[tuple[str, bool], list[tuple[str, Tensor]]] = {}
+        for at, (name, parameter) in enumerate(self._watched_parameters()):
+            kinds.setdefault((name.partition(".")[0], at < len(self.trained)), []).append((name, parameter))
+        return list(kinds.values())
 
     def _parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Every parameter of every optimizer, each once, with a name to fall back on."""
@@ -301,52 +311,16 @@ class Protected:
         """Remember the versions of parameters and buffers: call at the start of a step's block."""
         self._watched_parameters()
         self._versions = versions(self._watched_tensors, plain=self._plainly_watched)
-        self._buffers_then, self._contents = {}, {}
-        if self._buffer_slots == [] or not (buffers := self.buffers()):
-            return
-        self._buffers_then = {name: (buffer, version(buffer)) for name, buffer in buffers.items()}
-        if self._compared_steps < _COMPARED_STEPS:
-            self._compared_steps += 1
-            if sum(buffer.nbytes for buffer in buffers.values()) <= _COMPARED_BYTES:
-                self._contents = {name: buffer.detach().clone() for name, buffer in buffers.items()}
+        self.module_buffers.watch()
 
     def mutated_before_gate(self) -> list[str]:
-        """Names of parameters and buffers that changed, or were replaced, since `watch_mutations()`.
-
-        Running statistics of normalisation layers are always among them, and buffers that change behind
-        PyTorch's version counter (as those do) are found by their content in the first steps.
-        """
+        """Names of parameters and buffers that changed, or were replaced, since `watch_mutations()`."""
         changed = []
         watched = self._watched_parameters()
         if (now := versions(self._watched_tensors, plain=self._plainly_watched)) != self._versions:
             pairs = zip(watched, self._versions, now, strict=False)
             changed = [name for (name, _), then, seen in pairs if then != seen]
-        if self._buffer_slots != [] and (buffers := self.buffers()):
-            running = self._running_statistics()
-            changed += [
-                name for name, buffer in buffers.items() if name in running or self._changed(name, buffer)
-            ]
-        return changed
-
-    def _changed(self, name: str, buffer: Tensor) -> bool:
-        before, then = self._buffers_then.get(name, (None, 0))
-        if before is not buffer or then != version(buffer):
-            return True
-        content = self._contents.get(name)
-        # By digest only when unequal: a NaN differs from itself.
-        return content is not None and not torch.equal(content, buffer) and digest(content) != digest(buffer)
-
-    def _running_statistics(self) -> set[str]:
-        """The fused kernels of BatchNorm and its kin update these without raising their version."""
-        if self._running is None:
-            self._running = {
-                f"{path}.{key}"
-                for prefix, module in self.modules.items()
-                for path, part in module.named_modules(prefix=prefix)
-                if isinstance(part, nn.modules.batchnorm._NormBase)
-                for key in part._buffers
-            }
-        return self._running
+        return changed + self.module_buffers.changed()
 
     def _watched_parameters(self) -> list[tuple[str, Tensor]]:
         count = 0

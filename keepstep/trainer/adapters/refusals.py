@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 import types
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from torch import Tensor, nn
+from torch.distributed import ProcessGroup
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from keepstep.errors import UsageError
+from keepstep.trainer.adapters.containers import IMMUTABLE
 from keepstep.trainer.adapters.tensors import storage_key
 
 _EMPTY = types.CellType()
@@ -80,6 +83,34 @@ def refuse_lost_buffers(
                     f"{key} is a buffer of the {type(model).__name__} that is trained, and is not protected: it would be "
                     "lost with its rank. Name the model, too: run.protect(model=..., optimizer=...)"
                 )
+
+
+def refuse_foreign_shards(wrappers: Iterable[nn.Module], kept: Iterable[Tensor]) -> None:
+    """Raises UsageError for a sharded parameter that is not `kept`: a teacher's, a reference model's, a frozen one."""
+    held = {storage_key(tensor) for tensor in kept}
+    for wrapper in wrappers:
+        for name, parameter in wrapper.named_parameters():
+            if isinstance(parameter, DTensor) and storage_key(parameter) not in held:
+                raise UsageError(
+                    f"{name} of a {type(wrapper).__name__} is sharded and not protected: a hot spare would keep the shard "
+                    "of the rank that it was built as. Name that model in run.protect(), also when nothing trains it"
+                )
+
+
+def refuse_hook_states(wrappers: Iterable[nn.Module], kept: Collection[Any]) -> None:
+    """Raises UsageError for a communication hook of DDP whose state is not `kept`: PowerSGD counts steps and errors there."""
+    for wrapper in wrappers:
+        for _, state in wrapper._comm_hooks if isinstance(wrapper, DistributedDataParallel) else ():
+            if (
+                type(state) in IMMUTABLE
+                or isinstance(state, ProcessGroup)
+                or any(state is one for one in kept)
+            ):
+                continue
+            raise UsageError(
+                f"the {type(state).__name__} of DDP's communication hook is not protected: it would be lost with its rank. "
+                "Name it in run.protect(per_rank=...), as a dict or with state_dict(), or take a hook without a state"
+            )
 
 
 def refuse_untrained(modules: Mapping[str, nn.Module], optimizers: Mapping[str, Optimizer]) -> None:

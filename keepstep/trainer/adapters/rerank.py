@@ -1,6 +1,6 @@
 """Turns a built spare from one rank into another of the same shape, in place.
 
-Groups, meshes and FSDP remember the rank they were made with. What holds one is found when the spare
+Groups, meshes, samplers and FSDP remember the rank they were made with. What holds one is found when the spare
 parks (a scan of all objects takes up to a second), and changed when it is promoted. DDP and DTensor's
 specifications read the rank from their group and mesh. Ranks in the user's own variables are out of
 reach: `init(symmetric=True)` promises that there are none, or that `on_rank_change` mends them.
@@ -24,6 +24,7 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
 from keepstep.errors import UsageError
+from keepstep.trainer.adapters.samplers import sharding_samplers
 
 
 class ElasticGroup(Protocol):
@@ -44,6 +45,7 @@ class Reranker:
         objects = gc.get_objects()  # `type`, since isinstance wakes up lazy modules and proxies
         self._meshes = [found for found in objects if issubclass(type(found), DeviceMesh)]
         self._mesh_infos = [found for found in objects if issubclass(type(found), DataParallelMeshInfo)]
+        self.samplers = sharding_samplers(objects)
         self._sharded = {
             (tuple(tensor.shape), _copies_of(tensor.device_mesh), tensor.placements)
             for module in modules

@@ -5,10 +5,10 @@ Duck typing on purpose: many projects write their own DistributedSampler with th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from torch.utils.data import RandomSampler
+from torch.utils.data import DataLoader, RandomSampler, Sampler
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters.rng import is_generator
@@ -61,14 +61,30 @@ def _shares(sampler: Any) -> int | None:
     return None
 
 
-def set_sampler_rank(samplers: Sequence[Any], old: int, new: int, world: int) -> None:
-    """Give every sharding sampler the share of rank `new`.
+def sharding_samplers(objects: Iterable[Any]) -> list[Any]:
+    """Samplers that serve one rank's share, among `objects` or in a loader among them: an evaluation has its own."""
+    found: list[Any] = []
+    for one in objects:
+        if issubclass(type(one), DataLoader):  # `type`, since isinstance wakes up lazy modules and proxies
+            found += sampler_chain(one)
+        elif issubclass(type(one), Sampler):
+            found.append(one)
+    return list({id(one): one for one in found if shards_by_rank(one)}.values())
 
-    Raises UsageError when the share of rank `old` cannot be explained by `old` and `world`.
+
+def set_sampler_rank(
+    samplers: Iterable[Any], old: int, new: int, world: int, *, hooked: bool = False
+) -> None:
+    """Give each of these sharding samplers the share of rank `new`.
+
+    Raises UsageError when that cannot be told from the share of rank `old`, unless a hook of the script follows.
     """
     for sampler in samplers:
-        if shards_by_rank(sampler):
+        try:
             sampler.rank = _share_of(sampler, old, new, world)
+        except UsageError:
+            if not hooked:
+                raise
 
 
 def _share_of(sampler: Any, old: int, new: int, world: int) -> int:

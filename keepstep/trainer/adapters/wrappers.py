@@ -6,6 +6,7 @@ A DDP wrapper is noted when it is built; FSDP2's modules stand in a list of PyTo
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Iterable
 
 from torch import nn
@@ -14,7 +15,8 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-_noted: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+_noted: weakref.WeakKeyDictionary[DistributedDataParallel, int] = weakref.WeakKeyDictionary()
+_built: Counter[int] = Counter()  # how many, by the id of their group
 
 
 def note_new_ones() -> None:
@@ -23,14 +25,28 @@ def note_new_ones() -> None:
 
 
 def _note(parent: nn.Module, name: str, child: nn.Module) -> None:
-    if isinstance(parent, DistributedDataParallel):
-        _noted.add(parent)
+    if isinstance(parent, DistributedDataParallel) and parent not in _noted:
+        group = id(getattr(parent, "process_group", None))
+        _built[group] += 1
+        _noted[parent] = _built[group]
+
+
+def ordinal_of(wrapper: DistributedDataParallel) -> int | None:
+    """Its number among those of its group: the same at every member, since building one communicates. None for a copy."""
+    return _noted.get(wrapper)
 
 
 def with_built(modules: Iterable[nn.Module] = ()) -> list[nn.Module]:
     """`modules`, and whatever the script has built around them or elsewhere: DDP wrappers and FSDP2 modules."""
     sharded = [module for module in list(_module_state_mapping) if isinstance(module, FSDPModule)]
     return [*modules, *_noted, *reversed(sharded)]  # sharding goes from the inside out: roots come first now
+
+
+def reshard() -> None:
+    """Have FSDP2's modules show their shards: behind a forward without a backward a root shows what it has gathered."""
+    for module in with_built():
+        if isinstance(module, FSDPModule):
+            module.reshard()
 
 
 def find_wrappers(modules: Iterable[nn.Module]) -> list[nn.Module]:

@@ -17,7 +17,8 @@ from torch.utils.data import (
 
 from keepstep.trainer import values
 from keepstep.trainer.adapters import rng
-from keepstep.trainer.data import Cursor, clone
+from keepstep.trainer.adapters.batches import clone
+from keepstep.trainer.data import Cursor
 
 SAMPLES = 23
 

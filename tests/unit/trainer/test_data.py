@@ -15,7 +15,9 @@ from torch.utils.data import (
 from keepstep.errors import UsageError
 from keepstep.trainer import values
 from keepstep.trainer.adapters import rng
-from keepstep.trainer.data import Cursor, clone, mutated, snapshot_versions
+from keepstep.trainer.adapters.batches import Served, clone
+from keepstep.trainer.adapters.samplers import set_sampler_rank, sharding_samplers
+from keepstep.trainer.data import Cursor
 from tests.unit.trainer.loaders import (
     LOADERS,
     SAMPLES,
@@ -133,7 +135,8 @@ def test_a_spare_that_rehearsed_as_another_rank_serves_the_dead_ranks_batches():
     spare = Cursor(make(1), 2)
     spare.next_batch()
     spare.next_batch()
-    spare.set_rank(1, 2, 3)
+    spare.restart()
+    set_sampler_rank(sharding_samplers([spare.loader]), 1, 2, 3)
     spare.restore(values.from_bytes(kept[5][0]))
     rng.restore(kept[5][1])
     assert same(run_to_end(spare), expected[5:])
@@ -145,14 +148,16 @@ def test_a_spare_that_rehearsed_as_another_rank_serves_the_dead_ranks_batches():
 )
 def test_share_follows_the_rank_in_blocks_and_strides(shares, share, old, new, expected):
     sampler = DistributedSampler(Augmented(), shares, share)
-    Cursor(DataLoader(Augmented(), sampler=sampler)).set_rank(old, new, 4)
+    set_sampler_rank(sharding_samplers([DataLoader(Augmented(), sampler=sampler), sampler]), old, new, 4)
     assert sampler.rank == expected
 
 
-def test_share_that_the_rank_does_not_explain_is_refused():
-    cursor = Cursor(DataLoader(Augmented(), sampler=DistributedSampler(Augmented(), 2, 0)))
+def test_share_that_the_rank_does_not_explain_is_refused_unless_the_script_sets_it():
+    samplers = [DistributedSampler(Augmented(), 2, 0), DistributedSampler(Augmented(), 4, 0)]
     with pytest.raises(UsageError, match="on_rank_change"):
-        cursor.set_rank(0, 1, 4)  # block or stride: rank 0 fits both, rank 1 differs
+        set_sampler_rank(samplers, 0, 1, 4)  # block or stride: rank 0 fits both, rank 1 differs
+    set_sampler_rank(samplers, 0, 1, 4, hooked=True)
+    assert [sampler.rank for sampler in samplers] == [0, 1]
 
 
 def test_initial_state_and_restart_undo_a_rehearsal():
@@ -186,15 +191,29 @@ def test_generator_shared_by_sampler_and_augmentation_goes_on_exactly():
 
 def test_batch_changed_in_place_is_noticed_and_a_clone_is_not_touched():
     batch = {"x": torch.zeros(3), "rest": [torch.ones(2), ("name", torch.arange(3))]}
-    kept, versions = clone(batch), snapshot_versions(batch)
-    assert not mutated(batch, versions)
+    kept, served = clone(batch), Served(batch, {})
+    assert served.is_intact()
     batch["rest"][1][1].add_(1)
-    assert mutated(batch, versions)
+    assert served.is_changed()
     assert kept["rest"][1][1].tolist() == [0, 1, 2]
 
 
-def test_batch_whose_entry_was_replaced_counts_as_changed():
+@pytest.mark.parametrize("times", [1, 2])
+def test_batch_whose_entry_was_replaced_counts_as_changed(times):
     batch = {"x": torch.zeros(3)}
-    versions = snapshot_versions(batch)
-    batch["x"] = batch["x"] * 2
-    assert mutated(batch, versions)
+    served = Served(batch, {})
+    for _ in range(times):  # the second one may get the first one's id
+        batch["x"] = batch["x"] * 2
+    assert served.is_changed()
+
+
+def test_batch_that_has_lost_what_is_no_tensor_counts_as_changed():
+    batch = {"x": torch.zeros(3), "texts": ["a"]}
+    served = Served(batch, {})
+    batch.pop("texts")
+    assert served.is_changed()
+
+
+def test_batch_that_cannot_be_looked_into_is_not_trusted():
+    served = Served([torch.zeros(3).numpy()], {})
+    assert not served.is_changed() and not served.is_intact()

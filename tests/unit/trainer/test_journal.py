@@ -114,6 +114,9 @@ def test_a_spare_that_was_built_as_one_stage_of_a_pipeline_never_plays_another()
     sent: list[Any] = []
     tell_journal(Session("blocks.2.weight", rank=1, link=SimpleNamespace(send=sent.append)))  # type: ignore[arg-type]
     link = SimpleNamespace(fetch=lambda what, rank, lineage: sent[0])
-    spare, reranker = Session("blocks.0.weight", link=link), SimpleNamespace(check=max, apply=max)
+    spare, reranker = (
+        Session("blocks.0.weight", link=link),
+        SimpleNamespace(samplers=[], check=max, apply=max),
+    )
     with pytest.raises(SystemExit, match="not the stages of a pipeline"):
-        Promotion(spare, 0, None)._change_rank(reranker, None, 1)  # type: ignore[arg-type]
+        Promotion(spare, 0, None, symmetric=True)._change_rank(reranker, 1)  # type: ignore[arg-type]

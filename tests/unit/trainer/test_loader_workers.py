@@ -12,8 +12,9 @@ from torch.utils.data import (
     DataLoader,
 )
 
+from keepstep.trainer.adapters.batches import clone
 from keepstep.trainer.adapters.loader_workers import LoaderWorkerDeath, take_over_sigchld
-from keepstep.trainer.data import Cursor, clone
+from keepstep.trainer.data import Cursor
 from tests.unit.trainer.loaders import (
     LOADERS,
     Augmented,

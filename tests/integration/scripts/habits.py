@@ -1,0 +1,196 @@
+"""Small trainings with what real scripts do besides forward, backward and update. Each habit changes the losses."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+from train import pause
+
+import keepstep
+
+WIDTH, STEPS = 16, 72
+FIRST_LOST = 9  # the step in which test_habits.py kills first
+
+
+def steps(loader: Any = None) -> Iterator[Any]:
+    for step in run.steps(loader, until=STEPS):
+        if arguments.permit is not None and run.live:
+            pause(arguments.permit, step.number)
+        yield step
+
+
+def mlp() -> nn.Sequential:
+    return nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(0.1), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+
+
+def samples(index: int) -> Tensor:
+    return torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(index * run.world_size + run.rank))
+
+
+def backward(output: Tensor) -> None:
+    loss = (output - 1).square().mean()
+    loss.backward()
+    run.report(loss=loss.item())
+
+
+class Moody(nn.Module):
+    """Its layers come in another order each time; it counts, has a cache that grows, and a buffer that wakes up late."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(mlp() for _ in range(4))
+        self.calls = 0
+        self.register_buffer("cache", torch.ones(1), persistent=False)
+        self.register_buffer("drift", torch.zeros(1))
+
+    def forward(self, x: Tensor, number: int) -> Tensor:
+        self.calls += 1
+        if number // 4 >= len(self.cache):
+            self.cache = torch.arange(number // 4 + 1.0)
+        if number >= FIRST_LOST:
+            self.drift += 0.1
+        for index in torch.randperm(len(self.layers)):
+            x = self.layers[index](x)
+        return x + self.cache[-1] + self.drift + 1 / self.calls
+
+    def get_extra_state(self) -> int:
+        return self.calls
+
+    def set_extra_state(self, state: int) -> None:
+        self.calls = state
+
+
+def modules() -> None:
+    """Batches made from `step.index`, two in a step; a module with a life of its own; dropout switched off for good."""
+    model = DistributedDataParallel(Moody())
+    optimizer = torch.optim.AdamW(model.parameters())
+    run.protect(model=model, optimizer=optimizer)
+    for step in steps():
+        if step.number == 4:
+            model.module.layers[0].eval()
+        with step:
+            backward(model(samples(step.index), step.number))
+            if step.micro == 1:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def gradients() -> None:
+    """They are zeroed within DDP's buckets, and summed over four steps for a second optimizer."""
+    net = mlp()
+    model = DistributedDataParallel(net, gradient_as_bucket_view=True)
+    fast, slow = torch.optim.AdamW(net[0].parameters()), torch.optim.SGD(net[3].parameters(), lr=0.1)
+    run.protect(model=model, fast=fast, slow=slow)
+    for step in steps():
+        with step:
+            backward(model(samples(step.index)))
+            for optimizer in (fast, slow) if step.number % 4 == 3 else (fast,):
+                optimizer.step()
+                optimizer.zero_grad(set_to_none=False)
+
+
+def turns() -> None:
+    """Two models, as in a GAN: the second one's turn comes in no rehearsal."""
+    models = [DistributedDataParallel(mlp()) for _ in range(2)]
+    optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
+    run.protect(models=models, optimizers=optimizers)
+    for step in steps():
+        turn = step.number % 3 // 2
+        with step:
+            backward(models[turn](samples(step.number)))
+            optimizers[turn].step()
+            optimizers[turn].zero_grad()
+
+
+@contextlib.contextmanager
+def halved(model: nn.Module) -> Iterator[None]:
+    """Other weights for a while, as an average is swapped in."""
+    for parameter in model.parameters():
+        parameter.data.mul_(0.5)
+    try:
+        yield
+    finally:
+        for parameter in model.parameters():
+            parameter.data.mul_(2)
+
+
+def loaders() -> None:
+    """An evaluation with a sampler and weights of its own; batches that are objects, and are changed."""
+    net, data, seen = mlp(), torch.randn(48, WIDTH), {"error": 0.0}
+    model = DistributedDataParallel(net)
+    optimizer = torch.optim.AdamW(model.parameters())
+    run.protect(model=model, optimizer=optimizer, seen=seen)
+    held_out = DataLoader(data, 8, sampler=DistributedSampler(data, shuffle=False))
+    sampler = DistributedSampler(data)
+    loader = DataLoader(
+        data, 4, sampler=sampler, collate_fn=lambda rows: SimpleNamespace(x=torch.stack(rows))
+    )
+    for step in steps(loader):
+        with step.aside(), torch.no_grad(), halved(net):
+            error = sum(net(batch).square().mean() for batch in held_out)
+            dist.all_reduce(error)
+            seen["error"] = error.item()
+        with step as batch:
+            batch.x = batch.x + seen["error"]
+            backward(model(batch.x))
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def compiled() -> None:
+    """torch.compile around DDP, so that it meets the groups."""
+    model = torch.compile(DistributedDataParallel(mlp()), backend="aot_eager")
+    optimizer = torch.optim.AdamW(model.parameters())
+    run.protect(model=model, optimizer=optimizer)
+    for step in steps():
+        with step:
+            backward(model(samples(step.number)))
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def sharded() -> None:
+    """HSDP: an evaluation ahead of the loop, a checkpoint's state at step 0, a teacher, a layer that is thawed later."""
+    from torch.distributed.checkpoint.state_dict import get_state_dict
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    model, teacher = fully_shard(mlp(), mesh=mesh), fully_shard(mlp().requires_grad_(False), mesh=mesh)
+    model[0].requires_grad_(False)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    with torch.no_grad():
+        model(samples(0))
+    run.protect(model=model, teacher=teacher, optimizer=optimizer)
+    for step in steps():
+        with step.aside():
+            if step.number == 0:
+                get_state_dict(model, optimizer)
+            if step.number == 4:
+                model[0].requires_grad_(True)
+        with step:
+            backward(model(teacher(samples(step.number))))
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("habits")
+    parser.add_argument("--permit", type=Path)
+    arguments = parser.parse_args()
+    run = keepstep.init(symmetric=True)
+    torch.manual_seed(0)
+    globals()[arguments.habits]()
+    run.finish(lambda: print("saved the model", flush=True))
+    run.finish(lambda: print("closed the tracker", flush=True))
