@@ -6,20 +6,25 @@ counts: so a few values of a few tensors are kept at each step's start, and comp
 
 from __future__ import annotations
 
+import ctypes
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+from torch.nn import Parameter
 
 from keepstep.errors import UsageError
-from keepstep.trainer.adapters.tensors import local_part
+from keepstep.trainer.adapters.tensors import in_memory_order, local_part
 from keepstep.trainer.ends import EXIT_UNWOUND
 from keepstep.trainer.record import CHANGED_EARLY, REFUSED_STEPS
 
 if TYPE_CHECKING:
     from keepstep.trainer.session import Session
 
-TENSORS, VALUES = 2, 16  # of each protected module, among its trained ones and among the others
+TENSORS = 2  # of each protected module, among its trained ones and among the others
+BYTES = 64  # of each
+
+Sample = bytes | Tensor  # a device's stays there: to fetch it would make every step wait
 
 BEHIND = (
     "{name} is changed behind `with step:`, which is reached after a lost step, too: it would be changed twice. "
@@ -39,7 +44,7 @@ class Strays:
         self._chosen = [
             one for kind in session.protected.weights() for one in kind[:: -(-len(kind) // TENSORS)]
         ]
-        self._kept: list[Tensor] = []
+        self._kept: list[Sample] = []
         self._step = -1  # of which they are the start
 
     def committed(self) -> None:
@@ -70,24 +75,34 @@ class Strays:
     def _keep(self) -> None:
         self._kept, self._step = self._samples(), self._session.machine.step_count
 
-    def _samples(self) -> list[Tensor]:
+    def _samples(self) -> list[Sample]:
         return [_sample(tensor) for _, tensor in self._chosen]
 
     def _changed(self) -> str | None:
         if self._step != self._session.machine.step_count:
             return None
         for (name, _), then, now in zip(self._chosen, self._kept, self._samples(), strict=True):
-            if len(then) == len(now) > 0 and not torch.equal(then.view(torch.uint8), now.view(torch.uint8)):
+            if len(then) == len(now) and _fetched(then) != _fetched(now):
                 return name
         return None
 
 
-def _sample(tensor: Tensor) -> Tensor:
-    """Values from the middle: an embedding may begin with a row that never changes. None, of what is not plainly here."""
-    part = local_part(tensor)
-    plain = type(part) is Tensor and part.layout is torch.strided and not part.is_meta
-    if not plain or part.untyped_storage().nbytes() < part.nbytes:  # FSDP2 frees what it has gathered
-        return torch.empty(0)
-    middle = part.numel() // 2
-    count = min(VALUES, part.numel() - middle)
-    return part.as_strided((count,), (1,), part.storage_offset() + middle).clone()
+def _sample(tensor: Tensor) -> Sample:
+    """From the middle: an embedding may begin with a row that never changes. Empty, of what is not plainly here."""
+    if type(tensor) is not Parameter:
+        tensor = local_part(tensor)
+    if type(tensor) not in (Parameter, Tensor) or tensor.layout is not torch.strided:
+        return b""
+    if not tensor.is_contiguous() and not (tensor := in_memory_order(tensor)).is_contiguous():
+        return b""
+    address, size = tensor.data_ptr(), tensor.nbytes
+    if not address:
+        return b""
+    begin = max(0, size // 2 - BYTES)
+    if tensor.is_cpu:  # at every step, when caches are cold: operators would take several times as long
+        return ctypes.string_at(address + begin, min(BYTES, size))
+    return tensor.detach().view(-1).view(torch.uint8)[begin : begin + BYTES].clone()
+
+
+def _fetched(sample: Sample) -> bytes:
+    return sample if isinstance(sample, bytes) else bytes(sample.tolist())

@@ -29,6 +29,8 @@ class Served:
 
     def is_changed(self) -> bool:
         """Whether a tensor was changed in place since, or anything replaced, added or removed."""
+        if self.batch is None:
+            return False
         now = _leaves(self.batch, [])
         same = len(now) == len(self._leaves) and all(map(operator.is_, now, self._leaves))
         return not same or _versions(now) != self._versions
