@@ -4,7 +4,7 @@ Two independent signs are needed, whichever come first:
 * its agent's connection broke, and ranks elsewhere complain of broken collectives that nothing else explains;
 * it is silent (or gone), and no other node's machine gets an answer from its machine: a probe is a TCP
   connect, which the kernel accepts even where the agent's process is starved or stopped;
-* its agent stays away for `agent_wait_s`.
+* its agent stays away, or silent, for `agent_wait_s`, and no step is published meanwhile.
 A silent node whose ranks evidently train on (steps get published) is not given up: a step needs every rank.
 """
 
@@ -189,6 +189,8 @@ def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> 
     node.inquiry = None
     outcomes = set(inquiry.answers.values())
     node.there = bool(outcomes - {SILENT})
+    if outcomes and _is_frozen(state, node, now_s):
+        return f"its agent has said nothing, and no step was finished, for {config.agent_wait_s:g} s"
     if node.there or not outcomes:
         return None
     if node.evident_s > node.since_s:
@@ -198,6 +200,18 @@ def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> 
         return None  # whatever state there is, is there: its return is better than its loss
     askers = ", ".join(sorted(inquiry.answers))
     return f"it was silent for {now_s - node.since_s:.1f} s, and {askers} cannot reach it either"
+
+
+def _is_frozen(state: JobState, node: NodeFacts, now_s: float) -> bool:
+    """A kernel answers where no process runs any more (a disk that hangs, swap). It may thaw: no state goes with it."""
+    if now_s < _wait_until_s(state, node) or not _concerns(state, node):
+        return False
+    ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
+    return all(
+        any(state.node_of_rank(twin) in state.reach.heard for twin in state.twins_of(rank))
+        for rank in ranks
+        if rank is not None
+    )
 
 
 def _give_up(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:

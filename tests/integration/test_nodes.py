@@ -56,6 +56,20 @@ def test_a_killed_node_is_replaced_bit_for_bit(
     assert all(one is not None and one < QUICK_S for one in took), took
 
 
+def test_a_node_whose_kernel_alone_still_answers_is_replaced(references: Path, tmp_path: Path) -> None:
+    undisturbed = reference(references, DDP, 4)
+    with cluster(tmp_path, (*DDP, *PACE), spares=2, permitted=6) as job:
+        job.wait_for_spares(["hot", "hot"])
+        permit(tmp_path, 60)
+        job.wait_for_step(10)
+        job.nodes["node0"].stop()
+        job.wait_until(lambda: job.ledger("incident_closed"), 55, "the recovery", poll_s=0.5)
+        job.nodes["node0"].go_on()
+        permit(tmp_path, 1000)
+        assert_ended_well(job, undisturbed)
+        assert "has said nothing, and no step was finished" in job.ledger("incident_closed")[0]["reason"]
+
+
 def test_observing_a_lost_node_is_named_and_what_would_be_done_is_not_done(tmp_path: Path) -> None:
     observing = ("--mode", "observe")
     with cluster(tmp_path, (*DDP, *PACE), ranks_per_node=1, spares=1, permitted=6, options=observing) as job:

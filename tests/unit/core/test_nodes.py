@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections import Counter
 
+import pytest
+
 from keepstep.core import placement
 from keepstep.core.actions import (
     Announce,
@@ -174,6 +176,22 @@ def test_a_silent_node_that_one_node_reaches_is_only_busy() -> None:
     job.tell(AgentHeard(node="b"))
     assert job.generation.number == 0 and not job.persisted("incident")
     assert not job.machine.state.suspected
+
+
+@pytest.mark.parametrize(
+    ("shards", "trains_on", "lost"), [("xyxy", False, True), ("xyxy", True, False), ("xxyy", False, False)]
+)
+def test_a_frozen_node_is_lost_when_the_job_stands_and_its_state_lives_elsewhere(
+    shards: str, trains_on: bool, lost: bool
+) -> None:
+    job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards=shards)
+    for second in range(1, 33):
+        step = 5 + second * trains_on
+        job.tell(NodeProgressed(node="a", generation=0, published=step, steps={0: step}))
+        job.tell(AgentSilent(node="b", silent_s=float(second)))
+        answer(job, "reached")
+        job.let_time_pass(1.0)
+    assert job.generation.number == lost
 
 
 def test_probes_that_nobody_answers_prove_nothing() -> None:
