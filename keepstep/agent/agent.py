@@ -148,7 +148,7 @@ class Agent:
             path = self._folders.make_sockets() / SOCKET_NAME
             self._socket = WorkerSocket(path, self._config.token, self._desk, self._store)
             await self._socket.open()
-            await self._peers.open()
+            await self._peers.open(self._controller.send)
             self._succession.remember(at_once=True)  # where the peers find it
             self._detached = False
             for work in (

@@ -14,6 +14,7 @@ from dataclasses import replace
 from keepstep.core.events import (
     Event,
     FingerprintTaken,
+    Knocked,
     NodeProgressed,
     Resumed,
     StateReceived,
@@ -26,7 +27,7 @@ from keepstep.wire.messages import Answer
 
 LIMIT = 10_000
 JOIN_S = 0.005  # ranks of one node come back from a failure together
-_INFORM = (HealthSeen, Answer, FingerprintTaken, Resumed, StateReceived, VerdictReached)
+_INFORM = (HealthSeen, Answer, FingerprintTaken, Knocked, Resumed, StateReceived, VerdictReached)
 
 
 class Outbox:

@@ -19,13 +19,14 @@ from keepstep.agent.config import AgentConfig
 from keepstep.agent.fetching import Fetching
 from keepstep.agent.journals import Journals
 from keepstep.agent.kept import KeptRecords
+from keepstep.agent.knocking import keep_knocking
 from keepstep.agent.peer_call import probe
 from keepstep.agent.peer_listener import PeerListener, Role, Send
 from keepstep.agent.peer_roles import AgentRole, KeepRole, StoreRole
 from keepstep.agent.records import Records
 from keepstep.agent.store import GenerationStore
 from keepstep.core.actions import Announce, Probe
-from keepstep.core.events import ProbeAnswered
+from keepstep.core.events import Knocked, ProbeAnswered
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.keeping import RecordSent
@@ -84,11 +85,13 @@ class Peers:
         with contextlib.suppress(ValueError):
             self._listener.preferred_port = parse_address(address)[1]
 
-    async def open(self) -> None:
-        """Listen. Raises UsageError."""
+    async def open(self, tell: Callable[[Knocked], None] | None = None) -> None:
+        """Listen; `tell` hears when other nodes are out of reach. Raises UsageError."""
         limits.raise_open_files()
         await self._listener.open()
         self._spawn(self.journals.run())
+        if tell is not None:
+            self._spawn(keep_knocking(self._node, self._announcements, tell))
 
     async def close(self) -> None:
         """Cut everything; nothing listens afterwards."""

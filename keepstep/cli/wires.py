@@ -94,6 +94,16 @@ class Network:
         """Both ways."""
         self._port(name, "learning off locked on flood off bcast_flood off mcast_flood off")
 
+    def isolate(self, name: str) -> None:
+        """What that machine sends is lost, unless it is for the controller: as if that had a network of its own."""
+        for other in self.hosts.keys() - {name, CONTROLLER}:
+            self._introduce(self._space(name), self.hosts[other], _mac(0))
+
+    def rejoin(self, name: str) -> None:
+        """The end of `isolate`."""
+        for other in self.hosts.keys() - {name, CONTROLLER}:
+            self._introduce(self._space(name), self.hosts[other])
+
     def heal(self, name: str) -> None:
         """As if nothing had been."""
         self._port(name, "learning on locked off flood on bcast_flood on mcast_flood on")
@@ -103,8 +113,8 @@ class Network:
         # Where a machine is was learnt from what it sent.
         _ip(*f"-n {self._space('hub')} link set dev p-{name} type bridge_slave fdb_flush".split())
 
-    def _introduce(self, space: str, address: str) -> None:
-        mac = _mac(int(address.rpartition(".")[2]))
+    def _introduce(self, space: str, address: str, mac: str = "") -> None:
+        mac = mac or _mac(int(address.rpartition(".")[2]))
         _ip(*f"-n {space} neigh replace {address} lladdr {mac} dev eth0 nud permanent".split())
 
     def _space(self, name: str) -> str:

@@ -79,6 +79,7 @@ AGENT_EVENTS = (
     ScriptEnded,
     evt.UsageRefused,
     evt.WorkerFinished,
+    evt.Knocked,
     evt.ProbeAnswered,
 )
 

@@ -56,6 +56,14 @@ class AgentDisconnected:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Knocked:
+    """A node's agent got no answer from another node's machine, or gets one again."""
+
+    node: str
+    answered: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeAnswered:
     """What the agent of node `by` found when it tried to reach that of `node` (answer to `Probe`).
 
@@ -355,6 +363,7 @@ Event = (
     | AgentDoubted
     | AgentSilent
     | AgentHeard
+    | Knocked
     | ProbeAnswered
     | WorkerParked
     | SpareChecked

@@ -24,6 +24,7 @@ from keepstep.core.events import (
     FingerprintTaken,
     KeeperMissed,
     KeeperRegained,
+    Knocked,
     LinkMeasured,
     NodeProgressed,
     NodeResumed,
@@ -50,6 +51,7 @@ from keepstep.core.events import (
 from keepstep.core.fill import fill_ended
 from keepstep.core.fill_events import FillEnded
 from keepstep.core.health_events import SignalSeen
+from keepstep.core.isolation import knocked, roll_call_answered
 from keepstep.core.job_config import JobConfig
 from keepstep.core.job_state import Ending, JobState
 from keepstep.core.keeping import keeper_missed, keeper_regained
@@ -153,6 +155,9 @@ class JobMachine:
                 agent_heard(state, event)
             case ProbeAnswered():
                 probe_answered(state, event)
+                roll_call_answered(state, event)
+            case Knocked():
+                knocked(state, event, now_s)
             case WorkerParked():
                 self._worker_parked(event)
             case SpareChecked():

@@ -110,7 +110,7 @@ def watch_nodes(state: JobState, now_s: float) -> None:
             _look_at(state, node, now_s)
             reason = _verdict(state, node, now_s, grace_s)
             if reason is not None:
-                _give_up(state, node, reason, now_s)
+                give_up(state, node, reason, now_s)
     state.watch_due_s = min(watch_marks(state, now_s), default=None)
 
 
@@ -189,7 +189,8 @@ def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> 
     node.inquiry = None
     outcomes = set(inquiry.answers.values())
     node.there = bool(outcomes - {SILENT})
-    if outcomes and _is_frozen(state, node, now_s):
+    # A kernel answers where no process runs any more (a disk that hangs, swap).
+    if outcomes and now_s >= _wait_until_s(state, node) and is_dispensable(state, node):
         return f"its agent has said nothing, and no step was finished, for {config.agent_wait_s:g} s"
     if node.there or not outcomes:
         return None
@@ -202,19 +203,21 @@ def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> 
     return f"it was silent for {now_s - node.since_s:.1f} s, and {askers} cannot reach it either"
 
 
-def _is_frozen(state: JobState, node: NodeFacts, now_s: float) -> bool:
-    """A kernel answers where no process runs any more (a disk that hangs, swap). It may thaw: no state goes with it."""
-    if now_s < _wait_until_s(state, node) or not _concerns(state, node):
+def is_dispensable(state: JobState, node: NodeFacts) -> bool:
+    """Whether a node that may well come back need not be waited for: others can play its ranks, and hold their state."""
+    if not _concerns(state, node):
         return False
+    others = state.reach.heard.keys() - {node.name}
     ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
     return all(
-        any(state.node_of_rank(twin) in state.reach.heard for twin in state.twins_of(rank))
+        any(state.node_of_rank(twin) in others for twin in state.twins_of(rank))
         for rank in ranks
         if rank is not None
     )
 
 
-def _give_up(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
+def give_up(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
+    """The node is lost; who only observes says so, once."""
     node.inquiry = None
     if not state.config.observe:
         node_lost(state, node.name, reason, now_s, min(node.since_s, now_s))

@@ -8,6 +8,17 @@ from dataclasses import dataclass, field
 from keepstep.core.node_facts import Link, NodeFacts
 
 
+@dataclass(slots=True, kw_only=True)
+class RollCall:
+    """Nodes were `asked` to reach one that is heard. `missing`: those that do not; `others_meet`: the first reaches the second."""
+
+    asked: tuple[str, ...]
+    began_s: float
+    published: int
+    missing: set[str] = field(default_factory=set)
+    others_meet: bool = False
+
+
 @dataclass(slots=True)
 class Reach:
     """Follows the nodes of one job. Whoever sets the link of one says so with `changed`.
@@ -16,6 +27,7 @@ class Reach:
     """
 
     heard: dict[str, NodeFacts] = field(default_factory=dict)
+    roll_calls: dict[str, RollCall] = field(default_factory=dict)  # by the node that is sought
     _current: bool = False
     _peers: dict[str, str] = field(default_factory=dict)
     _connected: frozenset[str] = frozenset()

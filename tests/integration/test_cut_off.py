@@ -208,3 +208,30 @@ def test_a_node_that_stays_cut_off_ends_its_workers_and_is_welcome_when_it_comes
             "node0",
             "spare0",
         }
+
+
+def test_a_node_that_only_the_controller_still_hears_is_replaced_and_comes_back_with_its_network(
+    references: Path, tmp_path: Path
+) -> None:
+    undisturbed = reference(references, TRAINED, 4)
+    with (
+        network() as wires,
+        cluster(tmp_path, TRAINED, spares=2, permitted=6, network=wires, environment=EVERY_STEP) as job,
+    ):
+        job.wait_for_spares(["hot", "hot"])
+        node = job.nodes["node0"]
+        permit(tmp_path, 60)
+        job.wait_for_step(10)
+        cut_s = time.time()
+        wires.isolate("node0")
+        job.wait_for_step(59, timeout_s=40)
+        assert_found_soon(job, node, cut_s)
+        assert_nothing_committed_after(job, node)
+        job.wait_until(lambda: not node.workers(), 30, "the end of its workers", poll_s=0.1)
+        assert job.spares() == [], "none is started where nobody could reach it"
+
+        wires.rejoin("node0")
+        job.wait_for_spares(["hot", "hot"])
+        permit(tmp_path, 1000)
+        assert_ended_well(job, undisturbed)
+        assert "node1, spare0 cannot reach it" in job.ledger("incident_closed")[0]["reason"]
