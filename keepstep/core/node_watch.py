@@ -194,7 +194,8 @@ def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> 
         return f"its agent has said nothing, and no step was finished, for {config.agent_wait_s:g} s"
     if node.there or not outcomes:
         return None
-    if node.evident_s > node.since_s:
+    # Not for ever: steps that were told late may be older than its silence.
+    if node.evident_s > max(node.since_s, now_s - config.node_stalled_s):
         node.there = True  # its ranks contribute to every step that is published
         return None
     if state.has_members(node.name) and not _ranks_elsewhere(state, node):

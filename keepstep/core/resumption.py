@@ -52,6 +52,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 state.over = EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"]))
                 state.actions.append(state.over)
     newest = state.newest
+    state.shards = state.replicas.shards()
     state.absent = {worker.node for worker in state.members.workers.values()}
     for worker in state.members.workers.values():
         worker.standing = Standing.STARTING

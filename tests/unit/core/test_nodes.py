@@ -26,6 +26,7 @@ from keepstep.core.events import (
     NodeProgressed,
     ProbeAnswered,
     Progressed,
+    StateDescribed,
     Ticked,
     WorkerExited,
     WorkerFinished,
@@ -209,6 +210,17 @@ def test_a_silent_node_whose_ranks_train_on_is_not_lost() -> None:
     answer(job, "silent")
     job.let_time_pass(5.0)
     assert job.generation.number == 0
+
+
+def test_steps_that_were_told_late_do_not_speak_for_a_silent_node_for_ever() -> None:
+    job = two_and_a_spare_node()
+    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
+    for silent_s in range(2, 8):
+        answer(job, "silent")
+        job.let_time_pass(1.0)
+        job.tell(AgentSilent(node="b", silent_s=float(silent_s)))
+    assert job.generation.number == 1
 
 
 def test_a_complaint_waits_for_the_case_of_a_suspect_node_but_not_for_long() -> None:
@@ -458,3 +470,11 @@ def test_a_later_controller_knows_the_nodes() -> None:
     entries = [action for action in job.past if isinstance(action, Persist)]
     later = JobMachine.resume(job.machine.config, entries)
     assert {node["node"] for node in later.snapshot()["nodes"]} == {"a", "b", "c"}
+
+
+def test_a_later_controller_knows_which_ranks_are_twins() -> None:
+    job = cluster({"a": 2, "b": 2}, world_size=4, shards="xyxy")
+    for rank, shard in enumerate("xyxy"):
+        job.tell(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
+    later = JobMachine.resume(job.machine.config, of(Persist, job.past))
+    assert [later.state.twins_of(rank) for rank in range(4)] == [[2], [3], [0], [1]]
