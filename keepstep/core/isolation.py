@@ -30,14 +30,15 @@ def knocked(state: JobState, event: Knocked, now_s: float) -> None:
     call = calls.get(node.name)
     if event.answered:
         calls.pop(node.name, None)
-        if node.link is Link.LOST:
+        if node.link is Link.LOST and node.isolated:
+            state.say(f"node {node.name} reaches other nodes again, and joins anew")
             state.actions.append(DropAgent(node=node.name, reason="it reaches other nodes again"))
     elif node.link is not Link.CONNECTED:
         pass  # `node_watch` has its case
     elif call is None:
         _call_the_roll(state, node, now_s)
     elif _is_alone(state, call) and is_dispensable(state, node):
-        node.since_s = call.began_s
+        node.since_s, node.isolated = call.began_s, True
         askers = ", ".join(sorted(call.missing))
         give_up(state, node, f"its agent is heard, but {askers} cannot reach it at {node.peer}", now_s)
 

@@ -152,7 +152,7 @@ class JobMachine:
             case AgentSilent():
                 agent_silent(state, event, now_s)
             case AgentHeard():
-                agent_heard(state, event)
+                agent_heard(state, event, now_s)
             case ProbeAnswered():
                 probe_answered(state, event)
                 roll_call_answered(state, event)

@@ -57,6 +57,7 @@ class NodeFacts:
     evident_s: float = 0.0
     asked_s: float = 0.0
     told: bool = False  # watching only: what would be done was said
+    isolated: bool = False  # given up while it was heard, since no other node reached it
     inquiry: Inquiry | None = None
     there: bool = False  # an inquiry found that its machine answers
 

@@ -16,7 +16,7 @@ from keepstep.core.actions import DropAgent, Probe
 from keepstep.core.events import AgentDisconnected, ProbeAnswered
 from keepstep.core.job_state import JobState
 from keepstep.core.node_facts import UNDATED, Inquiry, Link, NodeFacts, domain_of, shared_levels
-from keepstep.core.nodes import node_lost
+from keepstep.core.nodes import node_lost, slots_are_back
 from keepstep.core.observing import UNWOUND_EXIT_CODE, observe_node
 from keepstep.core.silence_events import AgentDoubted, AgentHeard, AgentSilent
 
@@ -74,7 +74,7 @@ def agent_silent(state: JobState, event: AgentSilent, now_s: float) -> None:
         _ask_others(state, node, now_s)
 
 
-def agent_heard(state: JobState, event: AgentHeard) -> None:
+def agent_heard(state: JobState, event: AgentHeard, now_s: float) -> None:
     """It spoke again. Whoever was given up meanwhile does not know that: it has to join anew."""
     node = state.nodes.get(event.node)
     if node is not None and node.link is Link.LOST:
@@ -84,6 +84,7 @@ def agent_heard(state: JobState, event: AgentHeard) -> None:
     if node is not None and node.link is Link.SILENT:
         node.inquiry, node.there, node.silent_s = None, False, 0.0
         state.link(node, Link.CONNECTED)
+        slots_are_back(state, now_s)
 
 
 def probe_answered(state: JobState, event: ProbeAnswered) -> None:

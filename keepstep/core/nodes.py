@@ -16,7 +16,6 @@ from keepstep.core.waiting import refill_later
 
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
-    again = event.node in state.members.slots
     state.members.offer(event.node, event.slots)
     _know(state, event)
     state.absent.discard(event.node)
@@ -44,8 +43,13 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     fills_known(state, event.node, event.fills)
     _tell_again(state, event.node)
     tell_joined(state, event.node, now_s)
-    if not again and state.newest is not None and not state.restarting:
-        refill_later(state, now_s)  # spares may be missing for want of its slots
+    slots_are_back(state, now_s)
+
+
+def slots_are_back(state: JobState, now_s: float) -> None:
+    """A node is heard, for the first time or again: spares may be missing for want of its slots."""
+    if state.newest is not None and not state.restarting and state.incident is None:  # its end sees to it
+        refill_later(state, now_s)
 
 
 def _tell_again(state: JobState, node: str) -> None:

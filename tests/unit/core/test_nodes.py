@@ -22,6 +22,7 @@ from keepstep.core.events import (
     AgentJoined,
     AgentLost,
     Complained,
+    Event,
     FingerprintTaken,
     NodeProgressed,
     ProbeAnswered,
@@ -478,3 +479,26 @@ def test_a_later_controller_knows_which_ranks_are_twins() -> None:
         job.tell(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
     later = JobMachine.resume(job.machine.config, of(Persist, job.past))
     assert [later.state.twins_of(rank) for rank in range(4)] == [[2], [3], [0], [1]]
+
+
+@pytest.mark.parametrize(
+    ("away", "back"),
+    [
+        (AgentSilent(node="c", silent_s=1.0), AgentHeard(node="c")),
+        (
+            AgentDisconnected(node="c", reason="reset"),
+            AgentJoined(node="c", slots=2, workers=(5,), peer="c:7"),
+        ),
+    ],
+)
+def test_a_spare_that_was_due_while_its_node_was_away_is_started_when_that_is_back(
+    away: Event, back: Event
+) -> None:
+    job = two_and_a_spare_node()
+    job.die(4)
+    job.tell(away)
+    job.let_time_pass(3.0)
+    before = len(of(StartWorker, job.past))
+    job.tell(back)
+    job.let_time_pass(3.0)
+    assert [order.node for order in of(StartWorker, job.past)[before:]] == ["c"]
