@@ -17,6 +17,9 @@ All jobs get the same number of threads and the same settings of the C library, 
 kernel after some steps and not after others. It asks for large pages: with small ones the steps of the larger model
 took a quarter longer.
 
+Keepstep runs gloo's threads under SCHED_BATCH, which shortens steps on busy cores. Under `chrt --batch 0` the plain jobs
+have that, too, and the ratio shows the cost of protection alone.
+
 With more than one node a step also waits for another node's word on its record: see acknowledgement.py.
 """
 

@@ -32,6 +32,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.trainer import gloo_threads, hangups
+from keepstep.trainer.batch_threads import batch_threads
 
 BACKEND = dist.ProcessGroup.BackendType
 OPERATION_TIMEOUT = timedelta(days=7)
@@ -97,7 +98,8 @@ class GlooFabric:
 
     def __init__(self, hostname: str) -> None:
         before = _listening_ports()
-        self._device = dist.ProcessGroupGloo.create_device(hostname=hostname, lazy_init=False)
+        with batch_threads():
+            self._device = dist.ProcessGroupGloo.create_device(hostname=hostname, lazy_init=False)
         self._hostname = hostname
         self._ports = _listening_ports() - before
         self._peers: set[tuple[str, int]] = set()
@@ -125,7 +127,8 @@ class GlooFabric:
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
         options._timeout = timedelta(seconds=connect_timeout_s)
-        backend = dist.ProcessGroupGloo(store, rank, size, options)
+        with batch_threads():
+            backend = dist.ProcessGroupGloo(store, rank, size, options)
         backend._set_default_timeout(OPERATION_TIMEOUT)
         group = dist.ProcessGroup(store, rank, size)
         group._register_backend(torch.device("cpu"), BACKEND.GLOO, backend)
