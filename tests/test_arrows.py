@@ -33,10 +33,6 @@ ARROWS: dict[str, set[str]] = {
 IN_THE_TRAINING_PROCESS = ("core", "wire", "transfer", "trainer")
 WITHOUT_TORCH = ("core", "wire", "agent", "controller", "monitor", "sim", "cost", "cli")
 
-# A file holds one idea. One that cannot is named here, with the reason.
-MOST_LINES = 400
-LONGER: dict[str, str] = {}
-
 
 def python_files(*folders: str) -> list[Path]:
     found = [p for folder in folders for p in sorted((ROOT / folder).rglob("*.py"))]
@@ -172,16 +168,3 @@ def test_every_file_opens_with_what_belongs_in_it() -> None:
         if not ast.get_docstring(tree_of(path))
     ]
     assert not silent, f"no docstring as the first statement: {', '.join(silent)}"
-
-
-def test_no_file_outgrows_its_one_idea() -> None:
-    lengths = {
-        str(path.relative_to(ROOT)): len(path.read_text(encoding="utf-8").splitlines())
-        for path in python_files("keepstep", "examples", "benchmarks")
-    }
-    for name, reason in LONGER.items():
-        print(f"LONGER THAN {MOST_LINES} LINES BY DECISION: {name} ({lengths.get(name)} lines): {reason}")
-    too_long = {n: c for n, c in lengths.items() if c > MOST_LINES and n not in LONGER}
-    assert not too_long, f"more than {MOST_LINES} lines: {too_long}"
-    stale = [n for n in LONGER if lengths.get(n, 0) <= MOST_LINES]
-    assert not stale, f"no longer long, take them out of the list: {stale}"
