@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from keepstep.core import events, move_events, script_events
 
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 WHOLE = "whole"  # of a journal: see Fetch
 
 # Of what a worker says, the newest of each of these kinds is told again when a connection was lost: worker to

@@ -41,6 +41,7 @@ class Protected:
         self.optimizers: dict[str, Optimizer] = {}
         self.others: dict[str, Any] = {}  # replicated: the same on every rank
         self.per_rank: dict[str, Any] = {}  # one copy: belongs into this rank's record
+        self._inexact: dict[str, bool] = {}  # reason -> whether it applies to one recovery only
         self._names = ParameterNames()
         self._shards: dict[str, Tensor] = {}  # in their place a module may show what it has gathered
         self._buffers: Buffers | None = None
@@ -116,6 +117,23 @@ class Protected:
             stateful.refuse_unpackable(name, stateful.take(value))
         for name, optimizer in self.optimizers.items():
             stateful.refuse_unpackable(f"param_groups of {name}", group_values(optimizer))
+
+    # ---- exactness ------------------------------------------------------------------------------
+
+    def mark_inexact(self, reason: str, *, once: bool = False) -> None:
+        """Keep the recoveries that this worker takes part in from being reported as bit-exact.
+
+        Args:
+            reason: What could not be restored or verified.
+            once: The reason applies only to the recovery in progress.
+        """
+        self._inexact[reason] = once
+
+    def take_inexact(self) -> str:
+        """Return why the recovery in progress may be inexact, or an empty string."""
+        reasons = "; ".join(self._inexact)
+        self._inexact = {reason: once for reason, once in self._inexact.items() if not once}
+        return reasons
 
     # ---- tensors --------------------------------------------------------------------------------
 
