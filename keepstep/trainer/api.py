@@ -15,7 +15,7 @@ from keepstep.core.events import WorkerParked
 from keepstep.core.types import Generation
 from keepstep.core.worker_events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
-from keepstep.trainer import niceness, output, plain
+from keepstep.trainer import devices, niceness, output, plain
 from keepstep.trainer.adapters.loader_workers import keep_belongings
 from keepstep.trainer.adapters.pipelines import begin_every_step_clean
 from keepstep.trainer.adapters.wrappers import note_new_ones
@@ -40,7 +40,7 @@ SPAWNED = (
     "keepstep.init() in a process that multiprocessing has started (a DataLoader's worker, by `spawn`), which goes through the "
     "script once more: put what trains under `if __name__ == '__main__':`."
 )
-GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="cpu:gloo,cuda:nccl")'
+GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto")'
 
 _current: Run | None = None
 
@@ -53,6 +53,7 @@ def init(
 ) -> Run:
     """Take the place of `dist.init_process_group`; a spare parks in here until it is needed.
 
+    `backend`: as in torch.distributed, or "auto" for NCCL where CUDA is available and gloo elsewhere.
     `symmetric`: every rank builds the same shapes, so a spare may build the model beforehand (hot)
     and be turned into any rank; `on_rank_change(old, new)` then mends what the script derived from
     its rank. Raises UsageError for a second call, ProtectionError when the agent is out of reach.
@@ -67,7 +68,9 @@ def init(
             raise UsageError(SPAWNED)
         output.outlive_full_disk()
     disabled = os.environ.get("KEEPSTEP_DISABLE") == "1"
+    backend = devices.resolve_backend(backend)
     if disabled or not launched:
+        devices.select_cuda_device(backend)
         plain.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
         _current = Run(None, None, None)
         return _current
@@ -89,16 +92,17 @@ def _init_protected(
     if session.device_type == "cuda":
         from keepstep.trainer.nccl import ENVIRONMENT
 
-        for name, value in ENVIRONMENT.items():
-            os.environ.setdefault(name, value)
+        for notice in devices.apply_nccl_settings(ENVIRONMENT):
+            session.say(notice)
     session.page.enter(Phase.PARKED)
     session.spare_check.before_parking()
+    if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
+        devices.select_cuda_device(backend)
     session.link.send(WorkerParked(worker=session.worker, readiness="warm", pid=os.getpid()))
     generation = session.await_rank(symmetric=symmetric)
     session.page.enter(Phase.SETUP)
     groups = session.groups
-    devices = ["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"]
-    register(groups, devices=devices)
+    register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"])
     note_new_ones()
     if generation is not None and generation.fresh:
         rank = _rank_in(session, generation)
@@ -204,7 +208,7 @@ class Run:
         if not torch.cuda.is_available():
             return torch.device("cpu")
         if self._session is None or self._session.device_type == "cuda":
-            return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+            return devices.local_cuda_device()
         if not self._told_of_gpus:
             self._told_of_gpus = True
             self._session.say(GPUS_UNUSED)

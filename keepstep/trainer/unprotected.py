@@ -20,7 +20,7 @@ from keepstep.core.actions import Announce, Release
 from keepstep.core.events import SelfCheckFailed, WorkerParked
 from keepstep.core.types import Generation
 from keepstep.errors import UsageError
-from keepstep.trainer import plain
+from keepstep.trainer import devices, plain
 from keepstep.trainer.exit_status import leave_status
 from keepstep.trainer.gloo_threads import await_rest
 from keepstep.trainer.link import Identity, Link
@@ -105,6 +105,8 @@ def init(
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
+    backend = devices.resolve_backend(backend)
+    devices.select_cuda_device(backend)
     if os.environ.get("KEEPSTEP_DISABLE") == "1" or "KEEPSTEP_SOCKET" not in os.environ:
         plain.start(backend, REASON)
     else:

@@ -1,0 +1,51 @@
+"""Select a worker's backend and CUDA device, and the NCCL settings that recovery requires."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+import torch
+import torch.distributed as dist
+
+CUDA_BACKEND = "cpu:gloo,cuda:nccl"
+
+# With any other value, NCCL's watchdog aborts communicators or exits a surviving rank on its own.
+_REQUIRED_SETTINGS = frozenset(
+    {"TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_ENABLE_MONITORING", "TORCH_NCCL_RETHROW_CUDA_ERRORS"}
+)
+
+
+def resolve_backend(backend: str | None) -> str | None:
+    """Replace "auto" with NCCL and gloo where CUDA is available, and with gloo elsewhere."""
+    if backend != "auto":
+        return backend
+    return CUDA_BACKEND if torch.cuda.is_available() and dist.is_nccl_available() else "gloo"
+
+
+def local_cuda_device() -> torch.device:
+    """The GPU that LOCAL_RANK selects."""
+    return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+
+
+def select_cuda_device(backend: str | None) -> None:
+    """Make this worker's GPU the current device, unless `backend` is for the CPU only.
+
+    Random generators, streams and FSDP2 default to the current device. If LOCAL_RANK names no visible
+    GPU, the script is left to map ranks to devices itself.
+    """
+    if (backend is None or "nccl" in backend) and torch.cuda.is_available():
+        device = local_cuda_device()
+        if device.index < torch.cuda.device_count():
+            torch.cuda.set_device(device)
+
+
+def apply_nccl_settings(settings: Mapping[str, str]) -> list[str]:
+    """Export `settings`, and return a notice for each inherited value that had to be overridden."""
+    notices = []
+    for name, value in settings.items():
+        inherited = os.environ.setdefault(name, value)
+        if inherited != value and name in _REQUIRED_SETTINGS:
+            os.environ[name] = value
+            notices.append(f"{name}={inherited} is overridden with {value}: Keepstep handles NCCL errors")
+    return notices
