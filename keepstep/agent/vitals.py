@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 
 from keepstep.agent import procfs
 from keepstep.agent.announcements import Announcements
@@ -60,6 +61,11 @@ class Vitals:
         self._told_published = -1
         self._kin_due_s = 0.0
         self._timings = Timings(node, announcements.rank_of)
+
+    def set_hang_timeout(self, timeout_s: float | None) -> None:
+        """Apply the job's `--hang-timeout`. None keeps the configured limit."""
+        if timeout_s is not None:
+            self._machine.config = replace(self._machine.config, hang_timeout_s=timeout_s)
 
     def keep_pace(self, progress_s: float) -> None:
         """The controller has said how often it wants to hear of our steps. Perhaps it is a new one, that knows of none."""

@@ -1,7 +1,7 @@
 """When is a living worker given up? The judgement of one node's agent, from samples of its workers.
 
 A worker is suspected when it is stopped (state T), or when it makes no progress in CPU, I/O and
-collectives for longer than the job's own pace explains, while others wait for it, or when what it
+collectives for longer than the hang timeout, while others wait for it, or when what it
 says of itself cannot be true. Slow is not
 dead: whoever computes, reads or writes makes progress, or lets others compute for it. It does not know how samples are taken,
 and it kills nobody.
@@ -9,6 +9,7 @@ and it kills nobody.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,8 +17,11 @@ from typing import Any
 
 STOPPED = "T"  # "t" is a debugger's stop: somebody is looking, that is no failure
 BLOCKED_IN_KERNEL = "D"
-# Here a script may be silent for long on its own account: it saves, evaluates, downloads.
-PATIENT_PHASES = frozenset({"SETUP", "BLOCK_END", "BETWEEN", "ASIDE"})
+DEFAULT_HANG_TIMEOUT_S = 600.0
+# Scripts download, evaluate and save in these phases, so a short hang timeout does not apply.
+PATIENT_PHASES = frozenset({"SETUP", "ASIDE"})
+# More CPU time than a stack dump takes: the worker is computing again.
+RESUMED_CPU_S = 0.1
 # Here nobody can wait for the worker.
 IDLE_PHASES = frozenset({"WAITING", "PARKED", "DONE"})
 
@@ -26,9 +30,9 @@ IDLE_PHASES = frozenset({"WAITING", "PARKED", "DONE"})
 class VitalsConfig:
     """Limits of patience. Raises ValueError when one makes no sense.
 
-    `stopped_s`: how long in state T. `floor_s`, `pace_factor`: silence is suspect after the larger
-    of the floor and that many times the longest of the last steps. `patience_s`: instead of that in
-    phases where a script may be silent, in the kernel's hands, and before any step time is known.
+    `stopped_s`: how long in state T. `hang_timeout_s`: how long a worker may be idle while others wait for it; 0 means
+    no limit, and None the larger of `floor_s` and `pace_factor` times the longest recent step. `patience_s`: the least
+    limit in `PATIENT_PHASES` and during uninterruptible I/O.
     `repeat_s`: a suspicion that lasts is told again, since a crashed controller may have lost it.
     `largest_gap_s`: time between two samples beyond this was not watched and counts for nothing.
     `doubt_s`: silence after which the worker's other processes are looked at, too (a compiler, a simulator); they work
@@ -36,9 +40,10 @@ class VitalsConfig:
     """
 
     stopped_s: float = 0.5
-    floor_s: float = 10.0
+    hang_timeout_s: float | None = None
+    floor_s: float = DEFAULT_HANG_TIMEOUT_S
     pace_factor: float = 20.0
-    patience_s: float = 600.0
+    patience_s: float = DEFAULT_HANG_TIMEOUT_S
     largest_gap_s: float = 2.0
     repeat_s: float = 5.0
     least_cpu_s: float = 0.02
@@ -49,10 +54,12 @@ class VitalsConfig:
     kept_steps: int = 32
 
     def __post_init__(self) -> None:
+        if self.hang_timeout_s is not None and not self.hang_timeout_s >= 0:
+            raise ValueError(f"hang_timeout_s must be at least 0, not {self.hang_timeout_s}")
         if self.floor_s < 10.0:
             raise ValueError(f"floor_s must be at least 10 s, not {self.floor_s}: slow is not dead")
-        if self.stopped_s <= 0 or self.pace_factor < 1 or self.patience_s < self.floor_s:
-            raise ValueError("stopped_s must be above 0, pace_factor at least 1, patience_s at least floor_s")
+        if self.stopped_s <= 0 or self.pace_factor < 1 or self.patience_s <= 0:
+            raise ValueError("stopped_s and patience_s must be above 0, and pace_factor at least 1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +92,7 @@ class Suspicion:
     reason: str
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
+    is_final: bool = False  # later progress does not refute it
 
 
 @dataclass(slots=True)
@@ -142,9 +150,14 @@ class VitalsMachine:
 
     def silence_limit_s(self, sample: Sample) -> float:
         """How long this worker may be silent while others wait for it."""
-        if sample.phase in PATIENT_PHASES or sample.state == BLOCKED_IN_KERNEL or not self._step_times_s:
-            return self.config.patience_s
-        return max(self.config.floor_s, self.config.pace_factor * max(self._step_times_s))
+        config = self.config
+        if config.hang_timeout_s is None:
+            limit_s = max(config.floor_s, config.pace_factor * max(self._step_times_s, default=0.0))
+        else:
+            limit_s = config.hang_timeout_s or math.inf
+        if sample.phase in PATIENT_PHASES or sample.state == BLOCKED_IN_KERNEL:
+            return max(limit_s, config.patience_s)
+        return limit_s
 
     def _learn_pace(self, watch: _Watch, sample: Sample, now_s: float) -> None:
         # Up to its first commit a worker also imports, builds and compiles: that is no step's pace.
@@ -214,6 +227,19 @@ class VitalsMachine:
         return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.least_kin_share * spent_s
 
 
+def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
+    """Whether a later sample shows that a stopped or hung worker is running again."""
+    before = suspicion.evidence
+    if suspicion.is_final or sample.state == STOPPED:
+        return False
+    return bool(
+        before["state"] == STOPPED
+        or (sample.step, sample.phase, sample.collectives)
+        != (before["step"], before["phase"], before["collectives"])
+        or sample.cpu_s - before["cpu_s"] >= RESUMED_CPU_S
+    )
+
+
 def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
     if not sample.lie:
         return None
@@ -222,6 +248,7 @@ def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
         reason=f"it breaks the protocol: its page: {sample.lie}",
         since_s=now_s,
         evidence=_evidence(sample, 0.0),
+        is_final=True,
     )
 
 
