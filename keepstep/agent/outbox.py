@@ -22,12 +22,22 @@ from keepstep.core.events import (
     WorkerExited,
 )
 from keepstep.core.health_events import HealthSeen
+from keepstep.core.replica_events import ReplicaChecked
 from keepstep.core.together import alike, joined
 from keepstep.wire.messages import Answer
 
 LIMIT = 10_000
 JOIN_S = 0.005  # ranks of one node come back from a failure together
-_INFORM = (HealthSeen, Answer, FingerprintTaken, Knocked, Resumed, StateReceived, VerdictReached)
+_INFORM = (
+    HealthSeen,
+    Answer,
+    FingerprintTaken,
+    Knocked,
+    ReplicaChecked,
+    Resumed,
+    StateReceived,
+    VerdictReached,
+)
 
 
 class Outbox:

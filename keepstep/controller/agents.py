@@ -22,6 +22,7 @@ from keepstep.core.actions import Announce
 from keepstep.core.fill_events import FillEnded
 from keepstep.core.health_events import HealthSeen
 from keepstep.core.move_events import LeaveAnnounced, LendReady, MoveReady
+from keepstep.core.replica_events import REPLICA_EVENTS
 from keepstep.core.script_events import ScriptEnded
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
@@ -73,6 +74,7 @@ AGENT_EVENTS = (
     evt.NodeResumed,
     evt.FingerprintTaken,
     evt.StateDescribed,
+    *REPLICA_EVENTS,
     evt.SelfCheckFailed,
     evt.SelfCheckPassed,
     evt.ScriptFailed,

@@ -13,6 +13,7 @@ from keepstep.core.borrow_events import BorrowEvent
 from keepstep.core.fill_events import FillEvent
 from keepstep.core.health_events import SignalSeen
 from keepstep.core.move_events import MoveEvent
+from keepstep.core.replica_events import ReplicaEvent
 from keepstep.core.script_events import ScriptEnded
 from keepstep.core.silence_events import AgentDoubted, AgentHeard, AgentSilent
 from keepstep.core.types import StatePart
@@ -382,6 +383,7 @@ Event = (
     | NodeResumed
     | FingerprintTaken
     | StateDescribed
+    | ReplicaEvent
     | SelfCheckFailed
     | SelfCheckPassed
     | ScriptFailed

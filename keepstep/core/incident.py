@@ -75,6 +75,7 @@ class Incident:
     steps_lost: int = 0
     steps_recomputed: int = 0
     bit_exact: bool = True
+    inexact_reason: str = ""
     would: dict[str, Any] = field(default_factory=dict)  # mode observe: what was not done
     published_then: int | None = None  # what all ranks held when the first of them had come back
     members: MemberTimes = field(default_factory=MemberTimes)
@@ -119,6 +120,10 @@ class Incident:
             told = {"transfer_s": event.transfer_s, "received_s": self._since_announced(now_s)}
             self.members.received(event.worker, told | {"bytes": event.bytes, "sources": list(event.sources)})
         self.bit_exact = self.bit_exact and event.bit_exact
+
+    def mark_inexact(self, reason: str) -> None:
+        """Withhold the bit-exact label. The first reason is kept."""
+        self.bit_exact, self.inexact_reason = False, self.inexact_reason or reason
 
     def learn_resumed(self, ranks: Mapping[int, int], now_s: float) -> None:
         """Members are back in their steps: worker -> rank."""
@@ -192,6 +197,7 @@ class Incident:
             "steps_lost": self.steps_lost,
             "steps_recomputed": self.steps_recomputed,
             "bit_exact": self.bit_exact,
+            **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
             "resolution": self.resolution,
             **({"would": dict(self.would)} if self.would else {}),
             "members": self.members.slowest(KEPT_MEMBERS) if self.closed_s is not None else [],
@@ -220,6 +226,7 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         steps_lost=int(body["steps_lost"]),
         steps_recomputed=int(body["steps_recomputed"]),
         bit_exact=bool(body["bit_exact"]),
+        inexact_reason=str(body.get("inexact_reason", "")),
     )
 
 

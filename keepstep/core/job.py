@@ -74,6 +74,8 @@ from keepstep.core.policy_acts import pursue_policy, signal_seen
 from keepstep.core.process_status import say_status
 from keepstep.core.protection import fingerprint_taken, self_check_failed, self_check_passed
 from keepstep.core.recovery import next_deadline_s, pursue
+from keepstep.core.replica_divergence import handle_replica_event
+from keepstep.core.replica_events import ReplicaEvent
 from keepstep.core.replica_rules import replicas, state_described
 from keepstep.core.reports import (
     complained,
@@ -194,6 +196,8 @@ class JobMachine:
             case StateDescribed():
                 if state_described(state, event):
                     state_size_learned(state, now_s)
+            case _ if isinstance(event, ReplicaEvent):
+                handle_replica_event(state, event, now_s)
             case SelfCheckFailed():
                 self_check_failed(state, event)
             case SelfCheckPassed():

@@ -25,6 +25,7 @@ from keepstep.core.node_facts import Link, NodeFacts
 from keepstep.core.node_players import NodePlayers
 from keepstep.core.policy import PolicyBook
 from keepstep.core.reach import Reach
+from keepstep.core.replica_comparison import ComparisonState
 from keepstep.core.replicas import ReplicaBook
 from keepstep.core.restarts import Restarts
 from keepstep.core.spare_facts import LinkBook, SpareMark
@@ -136,6 +137,7 @@ class JobState:
     unkept: dict[int, str] = field(default_factory=dict)  # worker -> why its records are not held elsewhere
     self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> check that fails -> why
     twins_differ: str = ""
+    comparisons: ComparisonState = field(default_factory=ComparisonState)
     moves: Moves = field(default_factory=Moves)
     fill: FillBook = field(default_factory=FillBook)
     borrowing: BorrowBook = field(default_factory=BorrowBook)
@@ -328,6 +330,7 @@ class JobState:
             self.shards.clear()
             self._twins = (-1, {})  # counted by size: another world may have as many
             self.twins_differ = ""
+            self.comparisons = ComparisonState()
         self.resumed, self.complaint, self.waiting = set(), None, None
         self.gather_until_s = self.park_until_s = None
         if self.incident is not None:

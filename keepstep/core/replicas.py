@@ -8,13 +8,14 @@ that live or die: who holds what at this moment is asked as an argument.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.types import StatePart
 
+PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
 PER_RANK = "per rank"  # the part that is one rank's own by nature: its records keep it
 VERIFIED, DIFFERS, UNCHECKED, ALONE = "verified", "differs", "not checked", "no twin"
 NAMED_HOLDINGS = 64  # so many different holdings keep the names of their tensors
@@ -88,6 +89,13 @@ class ReplicaBook:
         if event.step > self._digest_step:
             self._digests, self._digest_step = {}, event.step
         self._digests[event.rank] = event.parts
+
+    def mark_differing(self, ranks: Sequence[int]) -> None:
+        """Record that a later comparison found these ranks' parameters or optimizer state to differ."""
+        for rank in self._of_rank.keys() & ranks:
+            for part in self._of_rank[rank].parts:
+                if part.part in (PARAMETERS, OPTIMIZER):
+                    self._checks[(part.part, part.identity)] = DIFFERS, tuple(ranks[:8])
 
     def _put(self, rank: int, shard: str, place: str, parts: Iterable[StatePart]) -> None:
         parts = tuple(parts)

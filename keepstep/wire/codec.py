@@ -19,7 +19,16 @@ import typing
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, Union
 
-from keepstep.core import actions, events, fill_events, health_events, move_events, script_events, votes
+from keepstep.core import (
+    actions,
+    events,
+    fill_events,
+    health_events,
+    move_events,
+    replica_events,
+    script_events,
+    votes,
+)
 from keepstep.core import types as nouns
 from keepstep.errors import WireError
 from keepstep.wire import messages
@@ -33,7 +42,17 @@ _MAX_DEPTH = 64
 def _known_types() -> dict[str, type]:
     """Every dataclass of the protocol, by name. A name used twice would make messages ambiguous."""
     known: dict[str, type] = {}
-    core = (nouns, events, move_events, fill_events, health_events, script_events, votes, actions)
+    core = (
+        nouns,
+        events,
+        move_events,
+        fill_events,
+        health_events,
+        replica_events,
+        script_events,
+        votes,
+        actions,
+    )
     for module in (*core, messages):
         for name, thing in vars(module).items():
             if (

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from keepstep.core import events, move_events, script_events
+from keepstep.core import events, move_events, replica_events, script_events
 
 PROTOCOL_VERSION = 13
 WHOLE = "whole"  # of a journal: see Fetch
@@ -21,6 +21,7 @@ TOLD_AGAIN = (
     events.FingerprintTaken,
     move_events.LendReady,
     move_events.MoveReady,
+    replica_events.RecoveryInexact,
     events.Resumed,
     script_events.ScriptEnded,
     events.ScriptFailed,
@@ -65,6 +66,7 @@ class Welcome:
     orphan_timeout_s: float
     advertise: str
     record_ack_s: float = 0.2
+    replica_check_steps: int = 100
     mode: Literal["run", "observe"] = "run"
 
 
@@ -253,6 +255,8 @@ class JobSpec:
     `tee`, `redirects`: torchrun's `-t` and `-r` values ("0".."3", or "0:1,1:3" per slot).
     `ranks_per_node`: as the job was asked for, wherever a rank is played later; 0: all on one node.
     `env`: set in each worker on top of the agent's own environment.
+    `replica_check_steps`: all replicated state is compared within this many steps; 0 turns that off.
+    `hang_timeout_s`: see `VitalsConfig`.
     `preload`: modules, separated by commas, that a node imports once; its workers are forked from there.
     `judged_above`: kind of a health reading -> the value beyond which the policy judges it, though its source calls it fine.
     """
@@ -268,6 +272,8 @@ class JobSpec:
     record_bytes: int = 4 << 20
     orphan_timeout_s: float = 600.0
     record_ack_s: float = 0.2
+    replica_check_steps: int = 100
+    hang_timeout_s: float | None = None
     fill_grace_s: float = 5.0
     tee: str = "0"
     redirects: str = "0"
