@@ -194,6 +194,7 @@ class Agent:
         assert pages is not None and sockets is not None
         self._succession.begin(spec, pages, sockets / SOCKET_NAME)
         self._spec = self._desk.spec = spec
+        self._vitals.set_hang_timeout(spec.hang_timeout_s)
         self._news.judged_above = spec.judged_above
         self._fills.begin(pages, spec.fill_grace_s, guarded=config.embedded)
         self._peers.world_size = spec.world_size

@@ -32,6 +32,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.move_events import LendReady, MoveReady
+from keepstep.core.replica_events import REPLICA_EVENTS
 from keepstep.core.script_events import ScriptEnded
 from keepstep.errors import WireError
 from keepstep.wire.messages import Fetch, Hello, JobSpec, JournalKept, LastWordHeard, Welcome
@@ -51,6 +52,7 @@ _FORWARDED = (
     SelfCheckPassed,
     SpareChecked,
     WorkerFinished,
+    *REPLICA_EVENTS,
 )
 
 
@@ -109,6 +111,7 @@ class Desk:
                 advertise=self._advertise,
                 record_ack_s=spec.record_ack_s,
                 mode=spec.mode,
+                replica_check_steps=spec.replica_check_steps,
             )
         )
         for message in self._announcements.greetings(link.worker):

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from keepstep.cli.addresses import Endpoint, parse_endpoint
+from keepstep.cli.quantities import duration_s
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.page import MOST_RECORD_BYTES
 
@@ -56,6 +57,14 @@ def seconds(text: str) -> float:
     if not 0 <= number < 1e9:
         raise ValueError(f"must be 0 or more seconds, not {text}")
     return number
+
+
+def duration(text: str) -> float:
+    """Seconds, or a duration with units such as 10min."""
+    try:
+        return seconds(str(duration_s(text, "")) if text.strip()[-1:].isalpha() else text)
+    except (UsageError, ValueError):
+        raise ValueError(f"must be a duration such as 90, 90s or 10min, not {text!r}") from None
 
 
 def one_of(*choices: str) -> Parse:
@@ -292,6 +301,8 @@ SETTINGS = (
     Setting("fill-grace", seconds, 5.0),
     Setting("slurm-borrow", partition, None),
     Setting("slurm-partition", partition, ""),
+    Setting("hang-timeout", duration, None),
+    Setting("replica-check-steps", whole(0, 1000), 100),
     Setting("max-restarts", whole(0), None),
     Setting("log-dir", folder, None),
     Setting("record-limit", record_size, 4 << 20),

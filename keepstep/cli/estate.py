@@ -55,6 +55,8 @@ def kit_of(options: RunOptions, spec: JobSpec, port: int) -> dict[str, Any]:
         "slurm_partition": options.slurm_partition or None,
         "shutdown_timeout": options.stop_grace_s,
         "max_restarts": options.max_restarts,
+        "hang_timeout": options.hang_timeout_s,
+        "replica_check_steps": options.replica_check_steps,
         "takeover_timeout": options.takeover_s,
         "record_limit": options.record_limit_bytes,
         "record_ack": options.record_ack_s,

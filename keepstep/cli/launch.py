@@ -365,6 +365,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         ranks_per_node=options.ranks_per_node,
         replace_unit=options.replace_unit,
         policy=options.policy,
+        default_restart_budget=options.max_restarts is None,
         **optional,
     )
 
@@ -386,5 +387,7 @@ def _spec(options: RunOptions) -> JobSpec:
         redirects=options.redirects,
         working_dir=os.getcwd(),
         preload=options.preload,
+        hang_timeout_s=options.hang_timeout_s,
+        replica_check_steps=options.replica_check_steps,
         judged_above=judged_above(options.policy),
     )

@@ -102,6 +102,8 @@ class RunOptions:
     telemetry: Telemetry
     node: NodeOptions | None
     estate: Estate | None = None
+    hang_timeout_s: float | None = None
+    replica_check_steps: int = 100
 
     @property
     def outlived(self) -> bool:
@@ -193,6 +195,8 @@ def choose(
         slurm_partition=settings["slurm_partition"],
         stop_grace_s=settings["shutdown_timeout"],
         max_restarts=settings["max_restarts"],
+        hang_timeout_s=settings["hang_timeout"],
+        replica_check_steps=settings["replica_check_steps"],
         takeover_s=settings["takeover_timeout"],
         policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
         record_limit_bytes=settings["record_limit"],

@@ -42,6 +42,8 @@ def run(
     fill_grace: Annotated[_Text, _option("--fill-grace", help="Between SIGTERM and SIGKILL of a fill job whose slot is needed [5].", metavar="SECONDS")] = None,
     slurm_borrow: Annotated[_Text, _option("--slurm-borrow", help="Slurm partition whose jobs are sent back when a rank has nowhere to go [none].", metavar="NAME")] = None,
     slurm_partition: Annotated[_Text, _option("--slurm-partition", help="Slurm partition for agents on such machines [Slurm's own default].", metavar="NAME")] = None,
+    hang_timeout: Annotated[_Text, _option("--hang-timeout", help="Replace a worker that is idle this long while other ranks wait for it; 0 disables [10min].", metavar="DURATION")] = None,
+    replica_check_steps: Annotated[_Text, _option("--replica-check-steps", help="Compare all replicated state between ranks within this many steps; 0 turns the periodic comparison off [100].", metavar="N")] = None,
     max_restarts: Annotated[_Text, _option("--max-restarts", help="Workers started for want of a spare, at most [3].", metavar="N")] = None,
     job: Annotated[_Text, _option("--job", help="The job's name [made from the script's and the time].", metavar="NAME")] = None,
     log_dir: Annotated[_Text, _option("--log-dir", help="The run directory [keepstep-runs/JOB].", metavar="DIR")] = None,

@@ -13,7 +13,8 @@ class JobConfig:
     """The job's numbers. Raises ValueError, naming the field, when one makes no sense.
 
     `max_restarts`: how often a worker is started for want of a spare, world restarts included, without a long healthy
-    stretch in between (`restarts`).
+    stretch in between (`restarts`). `default_restart_budget`: the user set no limit, so only crash loops are bounded.
+    `expects_init`: the script is known to contain a `keepstep.init()` call; otherwise spares wait until a rank makes one.
     `spare_timeout_s`: how long a vacant rank waits for a worker before the job ends with code 75.
     `complaint_grace_s`: how long a death may still explain a failed collective. `gather_s`: how long
     deaths are gathered into one generation. `refill_delay_s`: after a resumption, before new spares
@@ -43,6 +44,8 @@ class JobConfig:
     spares: int = 0
     job: str = ""
     max_restarts: int = 3
+    default_restart_budget: bool = False
+    expects_init: bool = True
     spare_timeout_s: float = 600.0
     complaint_grace_s: float = 0.15
     gather_s: float = 0.01

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, field
 from itertools import chain
 
+from keepstep.core.launch_state import LaunchState
 from keepstep.core.node_facts import natural
 
 
@@ -117,6 +118,7 @@ class Membership:
     _names: tuple[object, list[str]] = (None, [])
     failed_checks: Counter[tuple[str, int]] = field(default_factory=Counter)  # node, slot
     quarantined: set[tuple[str, int]] = field(default_factory=set)
+    launch: LaunchState = field(default_factory=LaunchState)
 
     def offer(self, node: str, slots: int) -> None:
         """A node is there, with so many slots."""

@@ -45,6 +45,8 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 _note(state, body)
                 if body.get("about") == "restart":
                     state.restarts.note(0, float(body["at_s"]) + clock_shift_s)
+                    state.restarts.counted = int(body.get("counted", state.restarts.counted))
+                    state.members.launch.restart_count += 1
                     if open_incident is not None:
                         open_incident = {**open_incident, "resolution": body.get("resolution", "")}
             case "end":

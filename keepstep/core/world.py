@@ -10,6 +10,7 @@ from keepstep.core.job_state import JobState
 from keepstep.core.last_resort import use_barred_slots
 from keepstep.core.membership import Standing, Worker
 from keepstep.core.placement import store_node
+from keepstep.core.restarts import renew_budget
 from keepstep.core.waiting import wait_for
 
 SLOTS_NAMED = 3
@@ -19,7 +20,7 @@ def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -
     """End every worker that has begun; the next generation starts at the script's first line."""
     assert state.incident is not None
     state.incident.resolution = resolution
-    state.restarts.forget(state.published, now_s)
+    renew_budget(state, now_s)
     if state.restarts.counted >= state.config.max_restarts and not state.config.observe:
         state.end(
             state.last_exit_code or 1,
@@ -29,7 +30,9 @@ def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -
         )
         return
     state.restarts.note(0, now_s)
-    state.persist("note", {"about": "restart", "reason": reason, "resolution": resolution, "at_s": now_s})
+    state.members.launch.restart_count += 1
+    body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
+    state.persist("note", {"about": "restart", **body})
     state.say(f"{reason}: every rank starts again from the script's first line", "warning")
     state.restarting, state.published, state.setup_over = True, 0, False
     state.complaint = state.waiting = state.gather_until_s = None

@@ -1,0 +1,47 @@
+"""Give a replacement the lost rank's LOCAL_RANK without changing the device that LOCAL_RANK selects."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from keepstep.core.devices import visible_devices
+
+DEV = Path("/dev")
+# AMD, Habana, TPU and Trainium devices, which CUDA_VISIBLE_DEVICES is not known to reorder.
+OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*")
+
+
+def cuda_devices() -> tuple[str, ...]:
+    """The visible CUDA devices in order, found without initializing CUDA."""
+    named = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))
+    if named is not None:
+        return named
+    return tuple(str(index) for index, _ in enumerate(DEV.glob("nvidia[0-9]*")))
+
+
+def device_order_is_fixed() -> bool:
+    """Whether changing CUDA_VISIBLE_DEVICES would fail to renumber this process's accelerators."""
+    if any(any(DEV.glob(pattern)) for pattern in OTHER_ACCELERATORS):
+        return True
+    for name, check in (("torch.cuda", "is_initialized"), ("torch.xpu", "is_available")):
+        if getattr(sys.modules.get(name), check, bool)():
+            return True
+    # The driver reads the variable once, and torch.cuda.is_available() is enough to make it do so.
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if os.readlink(descriptor).startswith(str(DEV / "nvidia")):
+                return True
+    return False
+
+
+def reordered(devices: Sequence[str], slot: int, local_rank: int) -> list[str] | None:
+    """`devices` with the slot's device at index `local_rank`; None if either index has no device."""
+    if max(slot, local_rank) >= len(devices):
+        return None
+    order = list(devices)
+    order[slot], order[local_rank] = order[local_rank], order[slot]
+    return order
