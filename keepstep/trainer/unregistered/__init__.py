@@ -1,0 +1,1 @@
+"""Detect state that a training loop carries between iterations without registering it."""

@@ -1,0 +1,169 @@
+"""Find values that change between iterations, are read before they are assigned, and are not registered."""
+
+from __future__ import annotations
+
+import inspect
+import random
+import re
+import sys
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from types import CodeType, FrameType
+from typing import Any
+
+import torch
+
+from keepstep.trainer.adapters.protected import Protected
+from keepstep.trainer.unregistered import objects
+from keepstep.trainer.unregistered.dataflow import Dataflow, Sources
+from keepstep.trainer.unregistered.objects import Path
+
+CLOCKS = (time.time, time.monotonic, time.perf_counter)
+IMPLICIT_METHODS = ("forward", "__call__", "__next__", "__getitem__", "__enter__", "__exit__")
+
+
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """Unregistered state. `location` is the loop's file and line."""
+
+    name: str
+    location: str
+    fix: str
+    affects_training: bool
+
+
+class Detector:
+    """Compares snapshots of the loop that runs in `frame` or in one of its callers.
+
+    Raises:
+        LookupError: If the loop's source is not available.
+    """
+
+    def __init__(self, frame: FrameType | None, protected: Protected, loader: Any) -> None:
+        sources = Sources()
+        # Generators between the loop and run.steps() are wrappers, such as tqdm.
+        while frame and (frame.f_code.co_flags & inspect.CO_GENERATOR or not sources.loop(frame)):
+            frame = frame.f_back
+        if frame is None or (loop := sources.loop(frame)) is None:
+            raise LookupError("the training loop's source was not found")
+        self._code = frame.f_code
+        self._location = f"{frame.f_code.co_filename}:{loop.lineno}"
+        self._protected, self._loader = protected, loader
+        self._walker = objects.Walker(frame.f_globals.get("__name__", "").partition(".")[0])
+        clocks = {name for name, value in objects.variables(frame).items() if id(value) in map(id, CLOCKS)}
+        self._flow = Dataflow(loop, self._functions(frame), sources, clocks)
+        self._previous: dict[Path, tuple[str, Any]] = {}
+        self._snapshots = 0
+        self._reported: set[str] = set()
+
+    def _functions(self, frame: FrameType) -> dict[str, dict[CodeType, None]]:
+        """Map each key to the user functions that using it may run, outermost first."""
+        found: dict[str, dict[CodeType, None]] = defaultdict(dict)
+        roots = objects.variables(frame)
+        # An object is walked once, so wrappers and aliases of a model need its functions too.
+        models = [name for name, value in roots.items() if issubclass(type(value), torch.nn.Module)]
+        for path, value in self._walker.walk(roots, lambda *_: False):
+            for function in self._walker.unwrap(value):
+                for key in path.keys:
+                    found[key][function.__code__] = None
+            for name, method in self._walker.methods(value):
+                keys = {f".{name}"}
+                if name in IMPLICIT_METHODS:
+                    keys.update(path.keys, *path.owners, models if name == "forward" else ())
+                for key in keys:
+                    found[key][method.__code__] = None
+        return found
+
+    def _registered(self) -> set[int]:
+        protected, loader = self._protected, self._loader
+        roots = [*protected.optimizers.values(), *protected.others.values(), *protected.per_rank.values()]
+        roots += [torch.default_generator, *torch.cuda.default_generators, vars(random)["_inst"]]
+        roots.append(getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None))
+        for tensor in protected.whole_tensors().values():
+            roots += [tensor, tensor.grad if tensor.is_leaf else None]
+        for value in protected.per_rank.values():
+            for one in (value, *objects.attributes(value).values()):
+                if isinstance(one, torch.nn.Module):
+                    roots += [*one.parameters(), *one.buffers()]
+        return objects.owned_ids(roots) | objects.owned_ids([loader])
+
+    def check(self, frame: FrameType | None) -> list[Suspect]:
+        """Take a snapshot between two iterations, and return the suspects not reported before."""
+        while frame and frame.f_code is not self._code:
+            frame = frame.f_back
+        if frame is None:
+            return []
+        registered, flow = self._registered(), self._flow
+
+        def skip(path: Path, value: Any) -> bool:
+            overwritten = path.keys & flow.assigned and not path.keys & flow.live
+            if overwritten or objects.INSTRUMENTS.search(type(value).__name__):
+                return True
+            return (
+                objects.storage_address(value) if isinstance(value, torch.Tensor) else id(value)
+            ) in registered
+
+        current = {}
+        covered = {id(one) for module in self._protected.modules.values() for one in module.modules()}
+        for path, value in self._walker.walk(objects.variables(frame), skip):
+            if id(value) not in covered and (token := objects.fingerprint(value, registered)):
+                current[path] = token
+                if token[0] == "module":
+                    covered.update(map(id, value.modules()))
+        found: dict[str, Suspect] = {}
+        for path, token in current.items():
+            changed = path in self._previous and (token != self._previous[path] or token[0] == "iterator")
+            suspect = self._classify(path, token[0]) if changed else None
+            if (
+                suspect
+                and suspect.name not in self._reported
+                and (suspect.affects_training or suspect.name not in found)
+            ):
+                found[suspect.name] = suspect
+        self._previous = current
+        self._snapshots += 1
+        self._reported.update(found)
+        return list(found.values())
+
+    def _classify(self, path: Path, kind: str) -> Suspect | None:
+        flow, keys = self._flow, path.keys
+        lineage = keys.union(*path.owners)
+        if kind in ("generator", "iterator"):
+            if kind == "iterator" and not keys & flow.live:
+                return None
+            return Suspect(path.text, self._location, _fix(path.text, kind), affects_training=True)
+        if self._snapshots == 1 and (path.owners or not flow.varies(path.text)):
+            return None  # lazy initialization, which a replacement repeats
+        is_item = path.text.endswith("]")
+        if not lineage & flow.live or (kind == "scalar" and not is_item and not lineage & flow.assigned):
+            return None  # changed by a thread or a signal handler
+        used = keys & flow.live or (lineage if is_item or kind == "tensor" else keys)
+        affects = any(map(flow.affects_training, used))
+        timed = (keys | {f"{key}[]" for key in keys}) & flow.timers
+        if (timed and kind in ("scalar", "container")) or (
+            not affects and lineage & (flow.timers | flow.logged)
+        ):
+            return None
+        name = re.sub(r"(\[[^\]]*\])+$", "", path.text)
+        return Suspect(name, self._location, _fix(name, "zipped" if name in flow.zipped else kind), affects)
+
+
+def _fix(name: str, kind: str) -> str:
+    if kind == "generator":
+        return f"Register it: run.protect(per_rank={{{name!r}: {name}}})."
+    if kind == "module":
+        return f"Add {name} to run.protect(...), under per_rank= if it differs between ranks."
+    if kind == "iterator":
+        return "Pass its loader or iterable to run.steps(...) and take the batch from `with step as batch`."
+    if kind == "zipped":
+        return "Use step.index instead of enumerate(), and run.steps(loader) instead of zip()."
+    if "." in name:
+        return (
+            "Register its owner with run.protect(per_rank={...}), and include it in the owner's state_dict() and "
+            "load_state_dict(). In a registered module, use a buffer or get_extra_state()."
+        )
+    return (
+        f"Keep it in a dict: state = {{{name!r}: {name}}}; run.protect(per_rank={{'state': state}}). "
+        f"Then use state[{name!r}] in the loop, and update it before optimizer.step()."
+    )

@@ -1,0 +1,230 @@
+"""Bounded traversal of the objects that a frame can reach. It reads no tensor data and keeps no references."""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import io
+import os
+import re
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from torch import Generator, Tensor, nn
+from torch.jit import ScriptModule
+from torch.optim import Optimizer
+
+from keepstep.trainer.adapters import rng
+
+MAX_OBJECTS = 4000
+MAX_ITEMS = 32  # of each container
+MAX_DEPTH = 8
+SCALARS = (int, float, str, bytes, type(None))
+CONTAINERS = (dict, list, tuple, deque, set)
+INSTRUMENTS = re.compile(r"timers?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
+_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
+_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+
+
+class Path(NamedTuple):
+    """How a value is reached: an expression, the value's data flow keys, and those of its owners."""
+
+    text: str
+    keys: frozenset[str]
+    owners: tuple[frozenset[str], ...] = ()
+
+    def child(self, suffix: str, *keys: str) -> Path:
+        return Path(self.text + suffix, frozenset(keys), (*self.owners, self.keys))
+
+
+def variables(frame: FrameType) -> dict[str, Any]:
+    """Return the frame's globals and locals."""
+    local = frame.f_locals
+    found = {**frame.f_globals, **local}
+    # Before Python 3.13 the frame caches this copy of its locals, which would keep activations alive.
+    # More than three references mean that the script holds it too, through locals().
+    cached = type(local) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if cached and sys.getrefcount(local) <= 3:
+        for name in frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars:
+            local.pop(name, None)
+    return {name: value for name, value in found.items() if not name.startswith("__")}
+
+
+def attributes(value: Any) -> dict[str, Any]:
+    """Return instance attributes without running properties or `__getattr__`."""
+    try:
+        return dict(object.__getattribute__(value, "__dict__"))
+    except AttributeError:
+        slots = (name for name, one in vars(type(value)).items() if type(one) is MemberDescriptorType)
+        return (
+            {name: getattr(value, name, None) for name in slots} if hasattr(type(value), "__slots__") else {}
+        )
+
+
+def is_proxy(value: Any) -> bool:
+    """Whether even `isinstance` could run code on this object."""
+    kind = type(value)
+    return kind in weakref.ProxyTypes or any("__class__" in vars(base) for base in kind.__mro__[:-1])
+
+
+def storage_address(tensor: Tensor) -> int:
+    """Identify the memory that a tensor shares with its views."""
+    try:
+        return getattr(tensor, "_local_tensor", tensor).untyped_storage().data_ptr() or id(tensor)
+    except RuntimeError:  # sparse tensors and wrapper subclasses
+        return id(tensor)
+
+
+def owned_ids(roots: Iterable[Any]) -> set[int]:
+    """Return the IDs and storage addresses of what `roots` hold, stopping at modules and optimizers."""
+    found: set[int] = set()
+    pending = list(roots)
+    for value in pending:
+        if (
+            id(value) in found
+            or is_proxy(value)
+            or isinstance(value, (*SCALARS, nn.Module, ModuleType, FunctionType, type))
+        ):
+            continue
+        found.add(id(value))
+        if isinstance(value, Tensor):
+            found.add(storage_address(value))
+        elif isinstance(value, Optimizer):
+            found.update(map(id, value.param_groups))
+        elif len(pending) < MAX_OBJECTS:
+            if isinstance(value, CONTAINERS):
+                pending += islice(value.values() if isinstance(value, dict) else value, MAX_ITEMS)
+            else:
+                pending += attributes(value).values()
+    return found
+
+
+def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
+    """Return the value's kind and a token that changes with it, or None if it has no state of its own."""
+    numpy = sys.modules.get("numpy")
+    if isinstance(value, SCALARS) or (numpy and isinstance(value, numpy.generic)):
+        return "scalar", hash(value) if isinstance(value, str | bytes) else repr(value)
+    if isinstance(value, Tensor):
+        version = 0 if value.is_inference() else value._version
+        return "tensor", version if isinstance(value, nn.Parameter) else (
+            id(value),
+            storage_address(value),
+            version,
+        )
+    if numpy and type(value) is numpy.ndarray:
+        return "tensor", hash(value.flat[:: value.size // 256 + 1].tobytes())
+    if isinstance(value, nn.Module):
+        tensors = [*islice(value.parameters(), MAX_ITEMS), *islice(value.buffers(), MAX_ITEMS)]
+        if any(storage_address(one) in registered for one in tensors):
+            return None
+        return "module", [one._version for one in tensors if not one.is_inference()]
+    if isinstance(value, Generator):
+        return "generator", bytes(value.get_state().tolist())
+    if rng.is_generator(value):
+        return "generator", hash(repr(rng.state_of(value)))
+    if isinstance(value, CONTAINERS):
+        return "container", len(value)
+    if isinstance(value, io.IOBase) and (value.closed or value.writable()):
+        return None
+    if isinstance(value, Iterator) and not (inspect.isgenerator(value) and value.gi_running):
+        return "iterator", None
+    return None
+
+
+class Walker:
+    """Visits user objects breadth first. `package` is user code even if it is installed."""
+
+    def __init__(self, package: str) -> None:
+        self._user_modules = {"__main__": True}
+        self._package = package
+
+    def is_user_code(self, module: str) -> bool:
+        if module not in self._user_modules:
+            file = attributes(sys.modules.get(module)).get("__file__") or _STANDARD_LIBRARY
+            top = str(module).partition(".")[0]
+            library = (
+                file.startswith(_STANDARD_LIBRARY) or "-packages/" in file or top in ("keepstep", "torch")
+            )
+            self._user_modules[module] = top == self._package or not library
+        return self._user_modules[module]
+
+    def methods(self, value: Any) -> Iterator[tuple[str, FunctionType]]:
+        """Yield the user-defined methods of an object, and a module's hooks as `forward`."""
+        for base in type(value).__mro__:
+            if self.is_user_code(base.__module__):
+                for name, member in vars(base).items():
+                    function = member.fget if type(member) is property else member
+                    if isinstance(function, FunctionType | classmethod | staticmethod):
+                        yield from ((name, one) for one in self.unwrap(function))
+        if isinstance(value, nn.Module) and not isinstance(value, ScriptModule):
+            for hook in (*value._forward_pre_hooks.values(), *value._forward_hooks.values()):
+                yield from (("forward", one) for one in self.unwrap(hook))
+
+    def unwrap(self, value: Any) -> list[FunctionType]:
+        """Return the user function behind a method or a decorator, if there is one."""
+        if isinstance(value, MethodType | classmethod | staticmethod):
+            value = value.__func__
+        if isinstance(value, FunctionType):
+            value = inspect.unwrap(value)
+        return [value] if isinstance(value, FunctionType) and self.is_user_code(value.__module__) else []
+
+    def walk(self, roots: dict[str, Any], skip: Callable[[Path, Any], bool]) -> Iterator[tuple[Path, Any]]:
+        """Yield each reachable object once, by its shortest path that is not skipped."""
+        pending = [(Path(name, frozenset({name})), value) for name, value in roots.items()]
+        seen: set[int] = set()
+        expanded: set[int] = set()  # functions whose globals and closures are queued
+        for path, value in pending:
+            if id(value) in seen or is_proxy(value) or skip(path, value):
+                continue
+            yield path, value
+            if not isinstance(value, SCALARS):
+                seen.add(id(value))
+                if len(path.owners) < MAX_DEPTH:
+                    pending += islice(
+                        self._children(path, value, expanded), max(0, MAX_OBJECTS - len(pending))
+                    )
+
+    def _children(self, path: Path, value: Any, expanded: set[int]) -> Iterator[tuple[Path, Any]]:
+        kind = type(value)
+        if isinstance(value, CONTAINERS):
+            items = [f"{key}[]" for key in path.keys]
+            for key, item in list(
+                islice(value.items() if isinstance(value, dict) else enumerate(value), MAX_ITEMS)
+            ):
+                if isinstance(key, str):
+                    yield path.child(f"[{key!r}]", f".{key}", *items), item
+                else:
+                    yield path.child(f"[{key if type(key) is int else id(key)}]", *path.keys, *items), item
+            return
+        for function in (*self.unwrap(value), *(method for _, method in self.methods(value))):
+            if id(function) in expanded:
+                continue
+            expanded.add(id(function))
+            code, namespace = function.__code__, function.__globals__
+            used = {name: namespace[name] for name in code.co_names if name in namespace}
+            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+                try:
+                    used[name] = cell.cell_contents
+                except ValueError:  # not assigned yet
+                    continue
+            yield from ((Path(name, frozenset({name})), one) for name, one in used.items())
+        members: dict[str, Any] = {}
+        if isinstance(value, ModuleType | type):
+            if self.is_user_code(value.__module__ if isinstance(value, type) else value.__name__):
+                members = dict(vars(value))
+        elif isinstance(value, nn.Module):
+            members = dict(value._modules.items())
+            if self.is_user_code(kind.__module__) and kind.get_extra_state is nn.Module.get_extra_state:
+                members |= {name: one for name, one in vars(value).items() if name not in _MODULE_INTERNALS}
+        elif self.is_user_code(kind.__module__) or kind in (SimpleNamespace, argparse.Namespace):
+            members = attributes(value)
+        elif not kind.__module__.startswith("keepstep."):
+            members = {name: one for name, one in attributes(value).items() if rng.is_generator(one)}
+        for name, member in members.items():
+            if not name.startswith("__"):
+                yield path.child(f"[{name}]" if name.isdecimal() else f".{name}", f".{name}"), member

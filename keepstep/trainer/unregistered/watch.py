@@ -1,0 +1,54 @@
+"""Schedule the checks for unregistered state and report what they find."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from keepstep.trainer.unregistered.detector import Detector, Suspect
+
+if TYPE_CHECKING:
+    from keepstep.trainer.session import Session
+    from keepstep.trainer.step import Step
+
+FIRST_ITERATIONS = 4
+MAX_WARNINGS = 10  # per check
+
+
+def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> Iterator[Step]:
+    """Yield `steps`, checking the caller's loop in the first iterations, at powers of two, and after recoveries."""
+    detector: Detector | None = None
+    iteration, generation, enabled = 0, -1, True
+    for step in steps:
+        due = iteration < FIRST_ITERATIONS or iteration.bit_count() == 1
+        if enabled and (due or generation != session.generation_number):
+            try:
+                detector = detector or Detector(sys._getframe(1), session.protected, loader)
+                if not session.rehearsing:
+                    generation = session.generation_number
+                    _report(session, detector.check(sys._getframe(1)))
+            except Exception as error:  # a diagnostic that inspects arbitrary objects must not stop training
+                enabled = False
+                session.say(f"cannot check the loop for unregistered state: {type(error).__name__}: {error}")
+        iteration += not session.rehearsing
+        yield step
+
+
+def _report(session: Session, suspects: list[Suspect]) -> None:
+    for suspect in sorted(suspects, key=lambda one: not one.affects_training)[:MAX_WARNINGS]:
+        effect = "its value will be wrong after a recovery (it appears to be used only for logging)"
+        if suspect.affects_training:
+            effect = "a recovery can change the training result"
+            session.protected.mark_inexact(f"unregistered state: {suspect.name}")
+        session.say(
+            f"warning: `{suspect.name}` carries state across iterations of the loop at {suspect.location} "
+            f"but is not registered, so {effect}. {suspect.fix}"
+        )
+        path = Path(session.identity.run_dir, "reports", f"unregistered-{session.rank}.jsonl")
+        with contextlib.suppress(OSError), path.open("a") as file:  # for `keepstep prove`
+            file.write(json.dumps(asdict(suspect)) + "\n")
