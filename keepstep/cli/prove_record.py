@@ -105,6 +105,20 @@ def read_record(run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> RunR
     return record
 
 
+def read_suspects(*run_dirs: Path) -> list[dict[str, Any]]:
+    """Return the unregistered state that the workers warned about, likeliest cause first."""
+    found: dict[str, dict[str, Any]] = {}
+    for run_dir in run_dirs:
+        for path in sorted(run_dir.glob("reports/unregistered-*.jsonl")):
+            for line in path.read_bytes().splitlines():
+                try:
+                    suspect = json.loads(line)
+                except ValueError:  # the worker was killed while writing
+                    continue
+                found.setdefault(suspect["name"], suspect)
+    return sorted(found.values(), key=lambda suspect: not suspect["affects_training"])
+
+
 def _entries(text: bytes) -> Iterator[tuple[int, dict[str, Any]]]:
     """The entry of a line, with the bytes before it. A death in mid-write leaves half a line, and the
     replacement's first one follows right behind it: that one is found."""

@@ -16,7 +16,7 @@ from typing import Any
 from keepstep.cli.jobs import JobFailed, LaunchedJob
 from keepstep.cli.prove_compare import Death, Difference, first_difference, same_state, usual_cause
 from keepstep.cli.prove_faults import Strike, beyond_the_end, deaths, strikes
-from keepstep.cli.prove_record import RunRecord
+from keepstep.cli.prove_record import RunRecord, read_suspects
 from keepstep.cli.prove_view import ProveView
 from keepstep.cli.reports import recomputation
 from keepstep.core.faults import Fault
@@ -67,12 +67,19 @@ class Proof:
     recomputed_steps: int = 0
     committed_steps_lost: int = 0
     last_output: str = ""
+    suspects: list[dict[str, Any]] = field(default_factory=list)
+
+    @property
+    def lost_progress(self) -> bool:
+        """Whether the job restarted. A deterministic script then reaches the same result without any recovery."""
+        rolled_back = any(incident.get("resolution") == "rollback" for incident in self.incidents)
+        return rolled_back or self.committed_steps_lost > 0
 
     @property
     def exit_code(self) -> int:
         if not self.deterministic:
             return EXIT_NONDETERMINISTIC
-        if self.first_difference is not None:
+        if self.first_difference is not None or self.lost_progress:
             return EXIT_DIFFERENT
         return EXIT_IDENTICAL if self.identical else EXIT_NEVER_STRUCK
 
@@ -88,6 +95,8 @@ class Proof:
             "incidents": self.incidents,
             "recomputed_steps": self.recomputed_steps,
             "committed_steps_lost": self.committed_steps_lost,
+            "lost_progress": self.lost_progress,
+            "suspects": self.suspects,
         }
 
 
@@ -135,7 +144,8 @@ def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
         )
     else:
         proof.first_difference = _compare(first, harmed.record, deaths(harmed.incidents))
-    if proof.first_difference is not None:
+    proof.suspects = read_suspects(folder / RUNS[0], folder / RUNS[2])
+    if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
     elif all(strike.struck for strike in proof.strikes):
         proof.identical = True
@@ -233,16 +243,30 @@ def verdict(request: Request, proof: Proof) -> list[str]:
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} computed again"
     )
     told = [f"  {incident.get('reason', '')}" for incident in proof.incidents]
+    suspects = [
+        f"suspect: `{one['name']}` is not registered and carries state across iterations of the loop at "
+        f"{one['location']}. {one['fix']}"
+        for one in proof.suspects
+    ]
     if difference is not None and difference.what == "exit":
         return [
             f"Not identical: with faults the run ends with exit code {difference.found}.",
             cost,
             *told,
+            *suspects,
             "its last output:",
             proof.last_output,
         ]
     if difference is not None:
-        return [f"Not identical: the first difference is {difference}.", cost, *told, *missed]
+        return [f"Not identical: the first difference is {difference}.", cost, *told, *missed, *suspects]
+    if proof.lost_progress:
+        return [
+            "Not recovered: the job restarted and lost progress. The results match only because it repeated those steps.",
+            cost,
+            *told,
+            *missed,
+            "Recovery needs a surviving replica of every shard (see `keepstep replicas`) and a fault in step 2 or later.",
+        ]
     if not proof.identical:
         return ["No proof: a fault never struck.", *missed]
     return [
