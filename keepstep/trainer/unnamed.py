@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from keepstep.errors import UsageError
+from keepstep.trainer.adapters.optimizers import parts
 from keepstep.trainer.adapters.protected import Protected
 
 REFUSAL = "{what} is not protected: its state would be lost with its rank. Name it: run.protect({name}=...)."
@@ -42,7 +43,10 @@ class Unnamed:
     """The optimizers and schedulers of a script, held against those that it named. Make it when training begins."""
 
     def __init__(self, protected: Protected) -> None:
-        self._named = protected.optimizers
+        self._named = dict(protected.optimizers)
+        for name, value in protected.per_rank.items():
+            if isinstance(value, Optimizer):
+                self._named |= parts(name, value)
         self._others = [*protected.others.values(), *protected.per_rank.values()]
         self._kept = _schedulers_within(self._others)
         kept = set(map(id, self._kept))

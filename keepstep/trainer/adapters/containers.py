@@ -6,6 +6,7 @@ A script often has names of its own for what stands inside a protected dict. It 
 from __future__ import annotations
 
 import collections
+import sys
 from collections.abc import Iterable
 from itertools import chain, repeat
 from typing import Any
@@ -16,6 +17,12 @@ from torch import Tensor
 from keepstep.trainer import values
 
 IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def is_array(value: Any) -> bool:
+    """Whether ``value`` is a plain numpy array."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and type(value) is numpy.ndarray
 
 
 def copied(value: Any) -> Any:
@@ -38,6 +45,8 @@ def copied(value: Any) -> Any:
     if isinstance(value, dict):
         items_ = {key: copied(item) for key, item in value.items()}
         return items_ if type(value) is dict else type(value)(items_)
+    if type(value) is collections.deque:
+        return collections.deque(map(copied, value), value.maxlen)
     if isinstance(value, (set, bytearray, collections.deque)) or hasattr(value, "__array_interface__"):
         return value.copy()
     return value
@@ -116,7 +125,7 @@ def _can_hold(held: Any, state: Any) -> bool:
     if isinstance(held, (dict, list, set, bytearray)):
         return True
     if isinstance(held, Tensor):
-        own = _is_own(held)
+        own = _is_own(held) and held.device.type == state.device.type
     else:
         flags = getattr(held, "flags", None)  # of a numpy array
         own = getattr(flags, "owndata", False) and getattr(flags, "writeable", False)

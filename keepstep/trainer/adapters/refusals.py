@@ -30,12 +30,9 @@ def refuse_empty_module(name: str, module: nn.Module) -> None:
 
 
 def refuse_without_twin(name: str, value: Any) -> None:
-    """Raises UsageError for what is too much to be one rank's own."""
-    if isinstance(value, (nn.Module, Optimizer)):
-        raise UsageError(
-            f"{name}: a {type(value).__name__} per rank has no twin to be copied from; protect what differs "
-            "between ranks as a dict or as an object with state_dict()"
-        )
+    """Raises UsageError for an object that cannot be per-rank state."""
+    if isinstance(value, Optimizer):
+        refuse_optimizer(name, value)
 
 
 def refuse_optimizer(name: str, optimizer: Optimizer) -> None:

@@ -6,15 +6,17 @@ counters, and lists of data. Values are copies: what happens to the object after
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
 from keepstep.trainer import values
-from keepstep.trainer.adapters import rng
-from keepstep.trainer.adapters.containers import IMMUTABLE, copied, refill
+from keepstep.trainer.adapters import rank_modules, rng
+from keepstep.trainer.adapters.containers import IMMUTABLE, copied, is_array, refill
 
 MAX_TENSOR_BYTES = 16 << 20  # of one object: it is copied at every step
 
@@ -22,6 +24,8 @@ MAX_TENSOR_BYTES = 16 << 20  # of one object: it is copied at every step
 def refuse_stateless(name: str, value: Any) -> None:
     """Raises UsageError, by name, when `value` has no state that could be kept."""
     if isinstance(value, (dict, Tensor)) or is_list_of_data(value) or rng.is_generator(value):
+        return
+    if type(value) in (deque, set) or is_array(value):
         return
     has = [hasattr(value, method) for method in ("state_dict", "load_state_dict")]
     if not any(has):
@@ -54,15 +58,36 @@ def _is_data(value: Any) -> bool:
     return plain or is_counter(value)
 
 
-def take(value: Any) -> Any:
-    """The state of one object, as copies."""
-    if isinstance(value, (dict, list, Tensor)):
-        return copied(value)
-    if isinstance(value, torch.Generator):
-        return value.get_state()
+def members(name: str, value: Any) -> dict[str, Any]:
+    """Return the objects to register by name: a collection of generators or stateful objects is split up."""
+    items: dict[Any, Any] = {}
+    if isinstance(value, (dict, list, tuple)):
+        items = dict(value if isinstance(value, dict) else enumerate(value))
+    if items and all(rng.is_generator(item) or hasattr(item, "state_dict") for item in items.values()):
+        return {f"{name}[{key!r}]": item for key, item in items.items()}
+    return {name: value}
+
+
+def _is_container(value: Any) -> bool:
+    return isinstance(value, (dict, list)) or type(value) in (deque, set) or is_array(value)
+
+
+def view(value: Any) -> Any:
+    """The state of one object, without copying it: valid until the script runs again."""
+    if _is_container(value) or isinstance(value, Tensor):
+        return value
+    if isinstance(value, nn.Module):
+        return rank_modules.module_state(value)
+    if isinstance(value, Optimizer):
+        return rank_modules.optimizer_state(value)
     if rng.is_generator(value):
         return rng.state_of(value)
-    return copied(value.state_dict())
+    return value.state_dict()
+
+
+def take(value: Any) -> Any:
+    """The state of one object, as copies."""
+    return copied(view(value))
 
 
 def give(value: Any, state: Any) -> None:
@@ -72,15 +97,19 @@ def give(value: Any, state: Any) -> None:
             if value.shape != state.shape:
                 value.resize_(state.shape)  # a copy would be broadcast
             value.copy_(state)
-    elif isinstance(value, (dict, list)):
+    elif _is_container(value):
         refill(value, state)
+    elif isinstance(value, nn.Module):
+        rank_modules.load_module(value, state)
+    elif isinstance(value, Optimizer):
+        rank_modules.load_optimizer(value, state)
     elif rng.is_generator(value):
         rng.set_state_of(value, state)
     else:
         value.load_state_dict(copied(state))
 
 
-def refuse_unpackable(name: str, state: Any) -> None:
+def refuse_unpackable(name: str, state: Any, *, per_rank: bool = False) -> None:
     """Raises UsageError, by name, when a state holds code or unknown objects, or is too large for every step."""
     try:
         _, tensors = values.pack(state)
@@ -91,7 +120,7 @@ def refuse_unpackable(name: str, state: Any) -> None:
             "(functions and objects are rebuilt by the script, only their data moves)"
         ) from None
     size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
-    if size_bytes > MAX_TENSOR_BYTES:
+    if size_bytes > MAX_TENSOR_BYTES and not per_rank:
         raise UsageError(
             f"{name} holds {size_bytes >> 20} MiB of tensors, which would be copied at every step: keep them as buffers "
             "of an nn.Module and protect that"

@@ -415,15 +415,13 @@ def test_large_state_outside_of_modules_is_refused():
     refused("20 MiB of tensors", ema={"weights": torch.zeros(5 << 20)})
 
 
-def test_a_name_is_given_once_and_per_rank_takes_no_modules():
+def test_a_name_is_given_once():
     protected = Protected()
     protected.add(counters={})
     with pytest.raises(UsageError, match="already protected"):
         protected.add_per_rank(counters={})
     with pytest.raises(UsageError, match="choose another one"):
         protected.add(counters={})
-    with pytest.raises(UsageError, match="has no twin"):
-        protected.add_per_rank(net=nn.Linear(1, 1))
 
 
 def test_a_parameter_group_that_a_twin_has_added_is_refused_with_the_cure():
