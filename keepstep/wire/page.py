@@ -39,6 +39,7 @@ _NO_EXIT = 0xFFFF_FFFF_FFFF_FFFF
 EXIT_STATUS_AT = 8 * _WORD_EXIT + (0 if sys.byteorder == "little" else 4)
 # Two words that the ranks of one node pass their gate with (keepstep.trainer.node_gate).
 GATE_WORDS = (16, 17)
+_WORD_LOOP_EXIT = 23
 # Sums for people to look at: steps and their ns, gates and their ns, bytes of the last record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 # A ring: how long this rank itself computed in each of its newest steps, in ns; 0: not known yet.
@@ -289,6 +290,16 @@ class Page:
     @finished_step.setter
     def finished_step(self, step: int) -> None:
         self._words[_WORD_FINISHED] = step + 1
+
+    @property
+    def loop_exit_step(self) -> int | None:
+        """Committed steps when the script left its training loop; None while it is in the loop."""
+        stored = self._words[_WORD_LOOP_EXIT]
+        return stored - 1 if stored else None
+
+    @loop_exit_step.setter
+    def loop_exit_step(self, value: int | None) -> None:
+        self._words[_WORD_LOOP_EXIT] = 0 if value is None else value + 1
 
     # ---- records ------------------------------------------------------------------------------------
 
