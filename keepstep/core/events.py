@@ -313,6 +313,7 @@ class ScriptFailed:
     hardware: bool = False
     step: int = 0
     published: int = 0
+    internal: bool = False  # raised by Keepstep's own code, not the script's
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
