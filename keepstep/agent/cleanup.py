@@ -7,6 +7,7 @@ that a later agent can tell leftovers of a dead one from a job that runs. It kno
 from __future__ import annotations
 
 import contextlib
+import glob
 import logging
 import os
 import re
@@ -124,13 +125,18 @@ def remove_stale() -> list[Path]:
     none comes they end themselves.
     """
     removed = []
-    candidates = [*SHARED_MEMORY.glob(f"{PREFIX}*/*/{OWNER}"), *SOCKETS.glob(f"{PREFIX}*/{OWNER}")]
+    candidates = [*_find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}"), *_find(SOCKETS, f"{PREFIX}*/{OWNER}")]
     for owner in candidates:
         folder = owner.parent
         if is_mine(folder) and not _owner_lives(owner) and not users_of(_pages_of(folder)):
             remove(folder)
             removed.append(folder)
     return removed
+
+
+def _find(root: Path, pattern: str) -> list[Path]:
+    """Like `Path.glob`, which raises before Python 3.12 if another job removes its folder during the scan."""
+    return [root / name for name in glob.glob(pattern, root_dir=root, include_hidden=True)]
 
 
 def own(folder: Path) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -32,6 +34,25 @@ def dead_pid() -> int:
     child = subprocess.Popen([sys.executable, "-c", ""])
     child.wait()
     return child.pid
+
+
+def test_remove_stale_ignores_a_folder_that_vanishes_during_the_scan(
+    places: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stale = cleanup.make_page_dir("stale", "node0")
+    rewrite_owner(stale, pid=dead_pid())
+    other = places / "keepstep-other"
+    other.mkdir()
+    scandir = os.scandir
+
+    def remove_then_scan(path: Any) -> Any:
+        if str(path).rstrip("/") == str(other):
+            other.rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_then_scan)
+    assert cleanup.remove_stale() == [stale]
+    assert not other.exists()
 
 
 def test_semaphores_of_spawned_loaders_go_with_the_pages_of_their_node(places: Path) -> None:
