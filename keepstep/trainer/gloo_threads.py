@@ -8,6 +8,7 @@ that rests after its connections have ended waits for ever (`keepstep.trainer.gl
 
 from __future__ import annotations
 
+import atexit
 import time
 from pathlib import Path
 
@@ -17,6 +18,15 @@ TASKS = Path("/proc/self/task")
 # Who waits for the interpreter wakes every 5 ms to ask for it; who waits for work does not.
 QUIET_S = 0.02
 DEADLINE_S = 5.0
+
+
+def keep_until_exit(group: object) -> None:
+    """Keep a process group alive until the interpreter exits and gloo's threads are idle.
+
+    After `destroy_process_group()`, DDP's reducer would hold the last reference. Its destructor joins gloo's threads
+    while holding the GIL, which deadlocks if one of them still needs the GIL to release its last operation.
+    """
+    atexit.register(lambda _group: await_rest(), group)
 
 
 def await_rest() -> None:
