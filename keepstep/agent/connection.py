@@ -20,7 +20,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidMessage
 
 from keepstep.agent.outbox import Outbox
-from keepstep.core.events import Event
+from keepstep.core.events import Event, WorkerSuspected
 from keepstep.core.health_events import HealthSeen
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire.codec import decode, encode
@@ -96,6 +96,8 @@ class ControllerConnection:
 
     def send(self, event: Event | Answer | HealthSeen) -> None:
         """Queue an event (or an answer); it goes out at once when the controller is there."""
+        if isinstance(event, WorkerSuspected) and self.lost_since_s is not None:
+            return  # it could be stale on arrival, and a suspicion that lasts is repeated
         self._idle.clear()
         self._outbox.put(event)
 

@@ -45,6 +45,11 @@ class Evidence:
         """What was written about a worker so far, relative to the run directory."""
         return list(self._folders.get(worker, ()))
 
+    def retract(self, worker: int) -> None:
+        """A suspect has resumed. Its files stay on disk but describe no later incident."""
+        self.known.pop(worker, None)
+        self._folders.pop(worker, None)
+
     def at_once(self, worker: Worker, reason: str) -> dict[str, Any]:
         """What can be read without waiting: state, counters, memory."""
         pid = worker.pid

@@ -9,13 +9,16 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.agent.evidence import DEADLINE_S, Evidence
+from keepstep.agent.vitals import sample_worker
 from keepstep.agent.workers import Worker
 from keepstep.core.actions import KillWorker
-from keepstep.core.agent import STOPPED, Suspicion
+from keepstep.core.agent import STOPPED, Suspicion, has_resumed
 from keepstep.core.events import WorkerSuspected
 
 # A stopped worker's ranks wait already, and its stacks change nothing: the report does not wait for them.
 STOPPED_REPORT_S = 0.05
+# The signal that requests stacks can interrupt a blocking call. The worker gets this long to show that it resumed.
+RESUME_GRACE_S = 0.25
 
 log = logging.getLogger(__name__)
 
@@ -32,15 +35,27 @@ class Suspects:
         self._collecting: dict[int, asyncio.Task[None]] = {}
 
     async def report(self, worker: Worker, suspicion: Suspicion) -> None:
-        """Send WorkerSuspected: for a stopped worker at once, for a hung one with its stacks (2 s at most)."""
+        """Send WorkerSuspected: for a stopped worker at once, for a hung one with its stacks (2 s at most).
+
+        Nothing is sent if the worker resumes in the meantime.
+        """
         worker.suspected_since_s = suspicion.since_s
         facts = {**suspicion.evidence, **self._evidence.at_once(worker, suspicion.reason)}
         collecting = asyncio.create_task(self._collect(worker, facts))
         self._collecting[worker.number] = collecting
         stopped = suspicion.evidence.get("state") == STOPPED
         await asyncio.wait({collecting}, timeout=STOPPED_REPORT_S if stopped else DEADLINE_S)
+        if not stopped and suspicion.sample is not None:
+            await asyncio.sleep(RESUME_GRACE_S)
         if not worker.alive:
             return  # its exit has been reported: a suspicion would come too late
+        sample = sample_worker(worker, others_wait=True, kin_s={})
+        if sample is not None and has_resumed(suspicion, sample):
+            log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
+            collecting.cancel()
+            worker.suspected_since_s = None
+            self._evidence.retract(worker.number)
+            return
         self._send(
             WorkerSuspected(
                 worker=worker.number,

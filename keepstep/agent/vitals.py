@@ -87,7 +87,7 @@ class Vitals:
             if now_s >= self._kin_due_s and (doubted := self._machine.in_doubt(now_s) & waited):
                 self._kin_due_s = now_s + KIN_LOOK_S
                 kin_s = kin_cpu_s({w.pid for w in watched if w.number in doubted})
-            samples = [s for w in watched if (s := _sample(w, w.number in waited, kin_s)) is not None]
+            samples = [s for w in watched if (s := sample_worker(w, w.number in waited, kin_s)) is not None]
             for suspicion in self._machine.step(samples, now_s):
                 worker = self._workers.get(suspicion.worker)
                 assert worker is not None
@@ -98,6 +98,9 @@ class Vitals:
         generation = self._announcements.generation
         members = [w for w in watched if self._announcements.rank_of(w.number) is not None]
         members = [w for w in members if w.page.generation == generation]
+        if len({w.page.loop_exit_step for w in members}) > 1:
+            # A rank still in the loop may be blocked by one that left it. The controller tells the cases apart.
+            return set()
         # Counts since a process's start can be compared only among those that started together.
         comparable = all(self._announcements.since_the_start(w.number) for w in members)
         far = {
@@ -138,7 +141,8 @@ def kin_cpu_s(leaders: set[int]) -> dict[int, float]:
     return {leader: spent / _TICKS_PER_S for leader, spent in ticks.items()}
 
 
-def _sample(worker: Worker, others_wait: bool, kin_s: Mapping[int, float]) -> Sample | None:
+def sample_worker(worker: Worker, others_wait: bool, kin_s: Mapping[int, float]) -> Sample | None:
+    """Read the counters of a worker. Returns None if its process is gone."""
     pid = worker.pid
     found = procfs.stat(pid)
     if found is None:

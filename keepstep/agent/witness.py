@@ -61,6 +61,7 @@ class Stand:
     state: str
     ring: bytes
     stacks_file: Path
+    loop_exit_step: int | None = None
     dump_from: int | None = None
     stacks: str = ""
     stacks_from: str = ""
@@ -102,6 +103,7 @@ class Witness:
         self._rings = rings
         self._moments: dict[int, Moment] = {}
         self._killed: dict[int, str] = {}  # worker -> why it was ended on purpose, until it is gone
+        self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without evidence files yet
         self._told_in: dict[
             str, int
         ] = {}  # folder of a suspect or a dead worker -> the incident that it belongs to
@@ -110,6 +112,7 @@ class Witness:
         questions.add("logs", self._logs)
         questions.add("last-lines", self._last_lines)
         questions.add("stands", self._stands)
+        questions.add("loop-exits", self._loop_exits)
         questions.add("waited-for", self._hear_waited_for)
 
     def announced(self, announce: Announce) -> None:
@@ -137,7 +140,14 @@ class Witness:
 
     async def note_death(self, worker: Worker, event: WorkerExited) -> None:
         """Keep what an unexpected death has left."""
+        self._unwritten[worker.number] = worker, event
         await asyncio.sleep(NOTE_DELAY_S)  # recovery first; the files do not run away
+        self._write_death(worker.number)
+
+    def _write_death(self, number: int) -> None:
+        if number not in self._unwritten:
+            return
+        worker, event = self._unwritten.pop(number)
         try:
             self.evidence.of_dead(worker, event)
         except OSError as error:
@@ -161,7 +171,7 @@ class Witness:
         return moment
 
     async def _answer(self, about: Mapping[str, Any]) -> bytes:
-        """Question "evidence": {incident, generation, reason}. Writes the files and tells in JSON what is known."""
+        """Question "evidence": {incident, generation, reason, victims}. Writes the files and tells in JSON what is known."""
         incident, generation = int(about["incident"]), int(about["generation"])
         deadline = time.monotonic() + DEADLINE_S
         moment = self._moments.get(generation)
@@ -172,6 +182,13 @@ class Witness:
         )
         stands = [] if moment is None else moment.stands
         numbers = {stand.worker for stand in stands} | {worker.number for worker in self._workers}
+        victims = set(about.get("victims", numbers))
+        for number in victims:  # recovery can be faster than NOTE_DELAY_S
+            self._write_death(number)
+        # A rank that has failed since the question was asked belongs to the next incident.
+        members = {stand.worker for past in self._moments.values() for stand in past.stands}
+        members |= {number for number in numbers if self._announcements.rank_of(number) is not None}
+        numbers -= members - victims
         folders = {
             number: [
                 folder
@@ -224,6 +241,11 @@ class Witness:
                 worker.waited_mark = worker.mark
         return b""
 
+    async def _loop_exits(self, _: Mapping[str, Any]) -> bytes:
+        """Question "loop-exits": the distinct steps at which this node's ranks left the loop; null if still in it."""
+        members = [w for w in self._workers.living() if self._announcements.rank_of(w.number) is not None]
+        return json.dumps({"steps": list({worker.page.loop_exit_step for worker in members})}).encode()
+
     async def _stands(self, about: Mapping[str, Any]) -> bytes:
         """Question "stands": how this node's ranks stand at this moment, in JSON. Nobody is disturbed."""
         newest = self._announcements.newest
@@ -251,6 +273,7 @@ class Witness:
             rank=rank,
             alive=alive or "state" in known,  # a suspect was alive when it was looked at
             step=page.step,
+            loop_exit_step=page.loop_exit_step,
             phase=phase,
             phase_s=phase_s,
             collectives=page.collectives,
@@ -284,6 +307,7 @@ class Witness:
             "alive": stand.alive,
             "ended": known.get("ended", ""),
             "step": stand.step,
+            "loop_exit_step": stand.loop_exit_step,
             "phase": stand.phase,
             "phase_s": round(stand.phase_s, 3),
             "collectives": stand.collectives,

@@ -74,6 +74,7 @@ def story(incident: Mapping[str, Any]) -> str:
         "not done": _would(incident),
         "verdict": _verdict(incident),
         "outcome": _outcome(incident),
+        "inexact": incident.get("inexact_reason"),
         "steps lost": incident.get("steps_lost", 0),
         "recomputed": incident.get("steps_recomputed", 0),
         "copied": _copied(incident),

@@ -16,7 +16,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.core.outsider import CallView, Finding, GroupView, RankView, find_outsider
+from keepstep.core.blame import assign_blame
+from keepstep.core.outsider import CallView, Finding, GroupView, RankView
 from keepstep.wire.messages import Answer
 
 log = logging.getLogger("keepstep.controller")
@@ -42,6 +43,7 @@ class _Case:
     cause: str
     reason: str
     nodes: frozenset[str]
+    victims: list[Mapping[str, Any]]  # grows when more ranks fail during recovery
 
 
 class Inquiries:
@@ -61,6 +63,7 @@ class Inquiries:
         self._say = say
         self._generation: int | None = None
         self._newest = 0  # incident that was looked into
+        self._victims: list[Mapping[str, Any]] = []  # of that incident
         self._left: _Case | None = None  # what an earlier controller had not looked into
         self._away: set[str] = set()  # nodes that it knew
         self._over: dict[int, asyncio.Event] = {}
@@ -100,16 +103,19 @@ class Inquiries:
             self._generation = number
         if kind not in ("incident", "incident_phase") or self._generation is None:
             return None
+        if number == self._newest:
+            self._victims[:] = body.get("victims") or ()
         planned = body.get("cause") == "migration" and not body.get("victims")
         if planned or not isinstance(number, int) or number <= self._newest:
             return None
-        self._newest = number
+        self._newest, self._victims = number, list(body.get("victims") or ())
         return _Case(
             incident=number,
             generation=self._generation,
             cause=str(body.get("cause", "")),
             reason=str(body.get("reason", "")),
-            nodes=frozenset(str(victim.get("node")) for victim in body.get("victims") or ()),
+            nodes=frozenset(str(victim.get("node")) for victim in self._victims),
+            victims=self._victims,
         )
 
     def _begin(self, case: _Case, away: Collection[str] = ()) -> None:
@@ -147,22 +153,27 @@ class Inquiries:
         first, others = nodes[:ASKED_FIRST], nodes[ASKED_FIRST:]
         async with self._places:
             told = await self._ask(case, first, ANSWER_TIMEOUT_S)
-            finding = await asyncio.to_thread(compare, list(told.values()))
+            finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
             if others and _explains_itself(case, finding, told):
                 await self._ask(case, others, None)
             elif others:
                 told |= await self._ask(case, others, ANSWER_TIMEOUT_S)
-                finding = await asyncio.to_thread(compare, list(told.values()))
+                finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
         del self._over[case.incident]
         self._note(_body(case, nodes, told, finding))
-        if finding.kind != "nobody" and not _all_died(finding, told):
+        if _is_news(finding, told):
             self._say(f"incident {case.incident}: {finding.text}", "info")
 
     async def _ask(
         self, case: _Case, nodes: Sequence[str], timeout_s: float | None
     ) -> dict[str, dict[str, Any]]:
         """Have the nodes write their evidence; what they tell of it, unless `timeout_s` is None."""
-        about = {"incident": case.incident, "generation": case.generation, "reason": case.reason}
+        about = {
+            "incident": case.incident,
+            "generation": case.generation,
+            "reason": case.reason,
+            "victims": [victim["worker"] for victim in case.victims],
+        }
         answers = await self._ask_all(nodes, "evidence", about, timeout_s)
         return await understood_all(nodes, answers)
 
@@ -185,8 +196,13 @@ def understood(answer: Answer) -> dict[str, Any]:
     return value if isinstance(value, dict) else {"error": "the answer is no object"}
 
 
-def compare(told: Sequence[Mapping[str, Any]]) -> Finding:
-    """The guilty rank, from all nodes' summaries; a summary that makes no sense is left out."""
+def compare(told: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
+    """The rank to blame, from all nodes' summaries and the incident's victims."""
+    return assign_blame(rank_views(told), {victim["rank"]: victim["cause"] for victim in victims})
+
+
+def rank_views(told: Sequence[Mapping[str, Any]]) -> list[RankView]:
+    """Parse the nodes' summaries, skipping malformed entries."""
     views = []
     for summary in told:
         for worker in summary.get("workers", ()):
@@ -194,7 +210,7 @@ def compare(told: Sequence[Mapping[str, Any]]) -> Finding:
                 views.append(_view(worker))
             except (KeyError, ValueError, TypeError):
                 log.warning("a node's summary of a worker makes no sense")
-    return find_outsider(views)
+    return views
 
 
 def _view(worker: Mapping[str, Any]) -> RankView:
@@ -206,6 +222,8 @@ def _view(worker: Mapping[str, Any]) -> RankView:
         state=str(worker["state"]),
         at=str(worker["at"]),
         died=not worker["alive"],
+        waited_s=float(worker["waited_s"]),
+        loop_exit_step=None if (left := worker.get("loop_exit_step")) is None else int(left),
         groups=tuple(
             GroupView(
                 identity=str(group["identity"]),
@@ -231,10 +249,12 @@ def _call(sequence: int, operation: str, size: int, unended: bool, peer: int | N
     )
 
 
-def _all_died(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
-    """A dead rank that stood outside is no news: its death is the incident."""
+def _is_news(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
+    """Whether the finding says more than the failure that the incident has already reported."""
     dead = {w["rank"] for summary in told.values() for w in summary.get("workers", ()) if not w["alive"]}
-    return bool(finding.ranks) and set(finding.ranks) <= dead
+    if finding.kind == "outsider":
+        return not set(finding.ranks) <= dead
+    return finding.kind in ("mismatch", "deadlock")
 
 
 def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
@@ -244,7 +264,7 @@ def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[s
     ]
     return (
         case.cause in ("death", "hardware", "node")
-        and (finding.kind == "nobody" or _all_died(finding, told))
+        and not _is_news(finding, told)
         and all(float(worker["waited_s"]) < LONG_WAIT_S for worker in dead)
     )
 

@@ -2,7 +2,7 @@
 
 A node's agent sees only its own ranks; that its one rank is waited for by those of other nodes it hears
 from here. Whether that rank is given up stays the agent's judgement (`keepstep.core.agent`): slow is not
-dead. Nothing is asked while steps go on.
+dead. A stall caused by ranks that disagree on the number of steps ends the job. Nothing is asked while steps go on.
 """
 
 from __future__ import annotations
@@ -14,9 +14,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from keepstep.controller.inquiry import AskAll, compare, understood_all
+from keepstep.controller.inquiry import AskAll, rank_views, understood_all
+from keepstep.core.agent import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.events import Event, NodeProgressed, Progressed
+from keepstep.core.outsider import find_outsider
 from keepstep.core.silence import progress_s
+from keepstep.core.step_mismatch import diagnose_deadlock
 
 log = logging.getLogger("keepstep.controller")
 
@@ -30,14 +33,22 @@ ANSWER_TIMEOUT_S = 5.0
 
 
 class Standstill:
-    """Runs from the first step reported until `close`."""
+    """Runs from the first step reported until `close`. `abort` ends the job with a usage error."""
 
     def __init__(
-        self, *, ask_all: AskAll, nodes: Callable[[], Sequence[str]], say: Callable[[str, str], None]
+        self,
+        *,
+        ask_all: AskAll,
+        nodes: Callable[[], Sequence[str]],
+        say: Callable[[str, str], None],
+        abort: Callable[[str], None] | None = None,
+        hang_timeout_s: float | None = None,
     ) -> None:
         self._ask_all = ask_all
         self._nodes = nodes
         self._say = say
+        self._abort = abort or (lambda reason: say(reason, "error"))
+        self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
         self._moved_s = 0.0
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
@@ -58,10 +69,42 @@ class Standstill:
 
     def patience_s(self) -> float:
         """How long the job may stand before anybody is asked: longer than its own pace explains."""
-        reports_s = 2 * progress_s(len(self._nodes()))  # all of a large fleet may speak at the same moment
-        return max(STILL_S, reports_s, PACE_FACTOR * max(self._intervals, default=0.0))
+        pace_s = PACE_FACTOR * max(self._intervals, default=0.0)
+        return max(self._shortest_stall_s(), min(pace_s, self._hang_timeout_s))
+
+    def _shortest_stall_s(self) -> float:
+        # All nodes of a large job may report at the same moment.
+        return max(STILL_S, 2 * progress_s(len(self._nodes())))
+
+    async def _ask(self, question: str) -> dict[str, dict[str, Any]]:
+        nodes = list(self._nodes())
+        return await understood_all(nodes, await self._ask_all(nodes, question, {}, ANSWER_TIMEOUT_S))
 
     async def _watch(self) -> None:
+        await asyncio.gather(self._watch_missing_ranks(), self._watch_step_counts())
+
+    async def _watch_step_counts(self) -> None:
+        """Poll at a fixed rate, so that a job with long steps gets its diagnosis as promptly as any other."""
+        previous = None
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S if previous else STILL_S)
+            diagnosis = await self._diagnose_step_counts()
+            # Ranks are not sampled at the same instant. Only a real deadlock is seen twice.
+            if diagnosis is not None and diagnosis == previous:
+                self._abort(diagnosis)
+                return
+            previous = diagnosis
+
+    async def _diagnose_step_counts(self) -> str | None:
+        if time.monotonic() - self._moved_s < self._shortest_stall_s():
+            return None
+        exits = await self._ask("loop-exits")
+        if len({step for answer in exits.values() for step in answer.get("steps", ())}) < 2:
+            return None
+        told = await self._ask("stands")
+        return await asyncio.to_thread(lambda: diagnose_deadlock(rank_views(list(told.values()))))
+
+    async def _watch_missing_ranks(self) -> None:
         pause_s, due_s, said = STILL_S, 0.0, False
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
@@ -75,14 +118,12 @@ class Standstill:
                     said = True
                     self._say(f"no rank has moved for {still_s:.0f} s: {text}", "warning")
                 due_s = time.monotonic() + pause_s
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
 
     async def _inquire(self) -> str:
         """Tell the nodes whose ranks are waited for. Returns the finding, when there is one."""
-        nodes = list(self._nodes())
-        answers = await self._ask_all(nodes, "stands", {}, ANSWER_TIMEOUT_S)
-        told = await understood_all(nodes, answers)
-        finding = await asyncio.to_thread(compare, list(told.values()))
+        told = await self._ask("stands")
+        finding = await asyncio.to_thread(lambda: find_outsider(rank_views(list(told.values()))))
         if finding.kind == "nobody":
             return ""
         for node, summary in told.items():

@@ -92,7 +92,7 @@ class Suspicion:
     reason: str
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
-    is_final: bool = False  # later progress does not refute it
+    sample: Sample | None = None  # progress since this sample refutes the suspicion; None: nothing does
 
 
 @dataclass(slots=True)
@@ -180,6 +180,7 @@ class VitalsMachine:
             reason=f"stopped (state T) for {stopped_s:.1f} s",
             since_s=watch.stopped_since_s,
             evidence=_evidence(sample, stopped_s),
+            sample=sample,
         )
 
     def _silent(self, watch: _Watch, sample: Sample, now_s: float) -> Suspicion | None:
@@ -199,6 +200,7 @@ class VitalsMachine:
             ),
             since_s=watch.mark_s,
             evidence=_evidence(sample, silent_s),
+            sample=sample,
         )
 
     def _moves(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
@@ -229,14 +231,13 @@ class VitalsMachine:
 
 def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
     """Whether a later sample shows that a stopped or hung worker is running again."""
-    before = suspicion.evidence
-    if suspicion.is_final or sample.state == STOPPED:
+    before = suspicion.sample
+    if before is None or sample.state == STOPPED:
         return False
-    return bool(
-        before["state"] == STOPPED
-        or (sample.step, sample.phase, sample.collectives)
-        != (before["step"], before["phase"], before["collectives"])
-        or sample.cpu_s - before["cpu_s"] >= RESUMED_CPU_S
+    return (
+        before.state == STOPPED
+        or (sample.step, sample.phase, sample.collectives) != (before.step, before.phase, before.collectives)
+        or sample.cpu_s - before.cpu_s >= RESUMED_CPU_S
     )
 
 
@@ -248,7 +249,6 @@ def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
         reason=f"it breaks the protocol: its page: {sample.lie}",
         since_s=now_s,
         evidence=_evidence(sample, 0.0),
-        is_final=True,
     )
 
 

@@ -7,13 +7,14 @@ for nobody is the one. It does not know why that rank stayed away, and it decide
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 GATE_PHASE = "GATE"
-_BEFORE_GATE = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END"})
+_BEFORE_GATE = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DONE"})
 # Operations whose tensors have the same size at every member; others (all-to-all, scatter) need not.
 _SAME_SIZE = frozenset({"allreduce", "broadcast", "all_gather_single", "_allgather_base", "reduce"})
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all"}
@@ -54,12 +55,14 @@ class RankView:
     state: str = ""
     at: str = ""
     died: bool = False
+    waited_s: float = 0.0
+    loop_exit_step: int | None = None
     groups: tuple[GroupView, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """`kind`: "outsider", "mismatch", "deadlock" or "nobody"; `ranks`: the guilty; `text`: one sentence."""
+    """`kind`: "failure", "outsider", "mismatch", "deadlock" or "nobody"; `ranks`: the guilty; `text`: one sentence."""
 
     kind: str
     text: str
@@ -114,6 +117,16 @@ def find_outsider(views: Iterable[RankView]) -> Finding:
 
 
 # ---- who waits for whom -------------------------------------------------------------------------
+
+
+def wait_graph(views: Iterable[RankView]) -> dict[int, frozenset[int]]:
+    """Map each waiting rank to the ranks that it waits for."""
+    as_set = functools.cache(frozenset[int])  # ranks in the same collective share one set
+    graph: dict[int, frozenset[int]] = {}
+    for wait in _waits({view.rank: view for view in views}):
+        missing = as_set(wait.missing)
+        graph[wait.rank] = graph[wait.rank] | missing if wait.rank in graph else missing
+    return graph
 
 
 def _waits(ranks: Mapping[int, RankView]) -> list[_Wait]:
@@ -215,7 +228,7 @@ def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set
     named = tuple(sorted(guilty.intersection(*{wait.missing for wait in here}) or guilty))
     waiting = tuple(sorted({wait.rank for wait in here}))
     indirect = sorted({wait.rank for wait in waits} - set(waiting))
-    text = f"{_ranks(named)} had not entered {_name(label, operation, sequence)}, in which {_count(waiting)} waited"
+    text = f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which {_count(waiting)} waited"
     if indirect:
         text += f" ({_count(indirect)} more waited for those)"
     at = {rank: ranks[rank].at for rank in named if ranks[rank].at}
@@ -273,8 +286,8 @@ def _differing(
     others = tuple(sorted(set(calls) - set(odd)))
     theirs = calls[odd[0]]
     text = (
-        f"the ranks do not call the same: as number {sequence} of group {label} {_ranks(odd)} called "
-        f"{_describe(_kind(theirs))}, {_ranks(others)} {_describe(usual)}: a mistake of the script"
+        f"the ranks do not call the same: as number {sequence} of group {label} {name_ranks(odd)} called "
+        f"{_describe(_kind(theirs))}, {name_ranks(others)} {_describe(usual)}: a mistake of the script"
     )
     return Finding(
         kind="mismatch",
@@ -300,7 +313,7 @@ def _describe(kind: tuple[str, int]) -> str:
 
 def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
     told = [
-        f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {_ranks(wait.missing)}"
+        f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
         for wait in sorted(waits, key=lambda wait: wait.rank)
     ]
     involved = tuple(sorted({wait.rank for wait in waits}))
@@ -332,7 +345,8 @@ def _name(label: str, operation: str, sequence: int) -> str:
     return f"{name} #{sequence} of group {label}"
 
 
-def _ranks(numbers: Sequence[int]) -> str:
+def name_ranks(numbers: Sequence[int]) -> str:
+    """Format ranks for a message, abbreviating a long list."""
     if len(numbers) == 1:
         return f"rank {numbers[0]}"
     if len(numbers) <= _NAMED:

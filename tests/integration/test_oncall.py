@@ -19,7 +19,7 @@ from tests.integration.nodes import Cluster, cluster
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 SECRET = "sk-do-not-tell-4711"
-# After many quick steps, so that the limit of patience is a short one, rank 1 sleeps once in a function of its own while the others wait in a collective; the last steps wait for "go".
+# Rank 1 sleeps once in a function of its own while the others wait in a collective; the last steps wait for "go".
 HUNG = """
 import os, sys, time, pathlib, torch, keepstep
 folder = pathlib.Path(sys.argv[1])
@@ -30,8 +30,9 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 run.protect(model=model, optimizer=optimizer)
 for step in run.steps(until=52):
-    while step.number == 49 and run.live and not (folder / "go").exists():
-        time.sleep(0.1)
+    with step.aside():
+        while step.number == 49 and run.live and not (folder / "go").exists():
+            time.sleep(0.1)
     with step:
         if step.number == 45 and run.rank == 1 and not (folder / "hung").exists():
             (folder / "hung").touch()
@@ -82,6 +83,7 @@ def test_a_hung_rank_is_named_and_its_evidence_comes_from_every_node(
         [str(script), str(tmp_path)],
         ranks_per_node=1,
         spares=1,
+        options=("--hang-timeout", "5"),
         agent_options=("--labels", "rack=r7"),
     ) as job:
         run = str(job.run.path)
@@ -219,11 +221,15 @@ def test_a_stopped_rank_is_named_and_a_crash_leaves_the_survivors_counts(tmp_pat
     faults = ["rank=1,step=7,at=backward,kind=stop", "rank=2,step=14,at=backward"]
     job = run_job(tmp_path / "run", arguments, ranks=3, spares=2, faults=faults)
     assert job.status == 0, job.output + job.worker_log()
-    stopped, crashed = (note for note in job.ledger("note") if note["about"] == "evidence")
+    stopped, crashed = sorted(
+        (note for note in job.ledger("note") if note["about"] == "evidence"),
+        key=lambda note: note["incident"],
+    )
     assert stopped["blame"]["ranks"] == [1] and "its process was stopped" in stopped["blame"]["text"]
     waited = {stand["rank"]: stand for stand in stopped["stands"] if stand["waited_s"] > 0.3}
     assert {0, 2} <= set(waited) and all(waited[rank]["stacks_from"] == "faulthandler" for rank in (0, 2))
     assert "incident 1: rank 1 had not entered" in job.output
+    assert crashed["blame"]["ranks"] == [2]
     dead = next(stand for stand in crashed["stands"] if stand["rank"] == 2)
     assert dead["alive"] is False and dead["ended"] == "SIGKILL"
     (node,) = crashed["nodes"]

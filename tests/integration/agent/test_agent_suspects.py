@@ -272,7 +272,7 @@ while True:
     )
 
     async def story() -> None:
-        async with node(code, world_size=3) as n:
+        async with node(code, world_size=3, hang_timeout_s=3.0) as n:
             await n.start(0, 1, 2)
             await n.announce(3, 0, 1, 2)
             suspected = await n.event(WorkerSuspected, timeout_s=40)
@@ -282,13 +282,6 @@ while True:
             assert [e.worker for e in n.events if isinstance(e, WorkerSuspected)] == [0]
 
     asyncio.run(story())
-
-
-class Impatient(VitalsConfig):
-    """With limits that a job may not have, so that a test need not wait for those."""
-
-    def __post_init__(self) -> None:
-        pass
 
 
 def test_who_waits_for_a_rank_behind_the_loop_is_not_taken_for_hung(node: Any) -> None:
@@ -310,7 +303,7 @@ time.sleep(60)
     )
 
     async def story() -> None:
-        async with node(code, config={"vitals": Impatient(floor_s=1.0, pace_factor=1)}) as n:
+        async with node(code, config={"vitals": VitalsConfig(hang_timeout_s=1.0)}) as n:
             await n.start(0, 1)
             await n.announce(3, 0, 1)
             suspected = await n.event(WorkerSuspected)

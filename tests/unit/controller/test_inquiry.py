@@ -47,7 +47,12 @@ class Fleet:
     async def ask_all(
         self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
     ) -> list[Answer]:
-        assert what == "evidence" and about == {"incident": 1, "generation": 0, "reason": "SIGKILL"}
+        assert what == "evidence" and about == {
+            "incident": 1,
+            "generation": 0,
+            "reason": "SIGKILL",
+            "victims": [LOST],
+        }
         (self.kept if timeout_s is None else self.told).extend(nodes)
         return [] if timeout_s is None else [self.answer(node) for node in nodes]
 
@@ -66,7 +71,7 @@ def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
             ask_all=fleet.ask_all, nodes=lambda: NODES, note=notes.append, say=lambda *_: None
         )
         inquiries.wrote("generation", {"number": 0})
-        victims = [{"node": NODES[LOST]}]
+        victims = [{"node": NODES[LOST], "rank": LOST, "worker": LOST, "cause": cause}]
         incident = {"number": 1, "cause": cause, "reason": "SIGKILL", "victims": victims}
         inquiries.wrote("incident", incident)
         inquiries.wrote("incident_closed", incident)
@@ -103,4 +108,5 @@ def test_everybody_is_asked_when_another_may_be_guilty(stands: dict[int, dict[st
     fleet = Fleet(stands)
     note = inquire(fleet, cause)
     assert sorted(fleet.told) == NODES and not fleet.kept
-    assert note["blame"]["ranks"] == [OUTSIDE]
+    assert note["blame"]["ranks"] == [LOST if cause == "death" else OUTSIDE]
+    assert f"rank {OUTSIDE} had not entered" in note["blame"]["text"]

@@ -124,6 +124,12 @@ def test_a_slow_job_is_given_its_own_pace(monkeypatch: pytest.MonkeyPatch) -> No
     assert watch.patience_s() == 160.0
 
 
+def test_one_long_step_does_not_delay_a_short_hang_timeout() -> None:
+    watch = Standstill(ask_all=Nodes().ask_all, nodes=list, say=lambda *_: None, hang_timeout_s=8.0)
+    watch._intervals.append(40.0)
+    assert watch.patience_s() == 8.0
+
+
 def test_an_inquiry_names_who_stood_outside_and_which_node_gave_nothing() -> None:
     async def story() -> None:
         nodes, notes = Nodes(stand(0, 5), stand(1, 4)), []
@@ -137,7 +143,7 @@ def test_an_inquiry_names_who_stood_outside_and_which_node_gave_nothing() -> Non
         await within(lambda: notes)
         (note,) = notes
         assert note["generation"] == 3 and note["blame"]["ranks"] == [1]
-        assert nodes.said("evidence")[0][1] == {"incident": 1, "generation": 3, "reason": "r"}
+        assert nodes.said("evidence")[0][1] == {"incident": 1, "generation": 3, "reason": "r", "victims": []}
         assert note["nodes"][1] == {"node": "b", "error": "the agent of b did not answer within 8 s"}
         assert [entry["rank"] for entry in note["stands"]] == [0, 1]
 
@@ -154,7 +160,12 @@ def test_a_planned_move_is_inquired_into_only_when_somebody_dies_in_it() -> None
         for number in (1, 2):
             inquiries.wrote("incident", {"number": number, "cause": "migration", "victims": []})
             if number == 2:
-                died = {"number": 2, "cause": "migration", "victims": [{"rank": 1}], "reason": "r"}
+                died = {
+                    "number": 2,
+                    "cause": "migration",
+                    "victims": [{"rank": 1, "worker": 11, "cause": "death"}],
+                    "reason": "r",
+                }
                 inquiries.wrote("incident_phase", died)
                 inquiries.wrote("incident_phase", died)
             inquiries.wrote("incident_closed", {"number": number})

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from keepstep.core.agent import Sample, Suspicion, VitalsConfig, VitalsMachine, waited_for
+from keepstep.core.agent import Sample, Suspicion, VitalsConfig, VitalsMachine, has_resumed, waited_for
 
 LOOK_S = 0.1
 
@@ -24,9 +24,9 @@ def watch(
     return found
 
 
-def paced(step_s: float) -> VitalsMachine:
+def paced(step_s: float, hang_timeout_s: float | None = 10.0) -> VitalsMachine:
     """A machine that has seen ten steps of `step_s` by worker 9, just before time 0."""
-    machine = VitalsMachine()
+    machine = VitalsMachine(VitalsConfig(hang_timeout_s=hang_timeout_s))
     for tick in range(int(10 * step_s / LOOK_S) + 1):
         past_s = tick * LOOK_S
         step = int(past_s / step_s + 1e-9)
@@ -57,15 +57,15 @@ def test_a_debuggers_stop_is_never_a_death() -> None:
     assert watch(lambda t: still(state="t"), 100, paced(0.1)) == []
 
 
-def test_silence_while_others_wait_is_suspected_beyond_ten_seconds() -> None:
+def test_silence_while_others_wait_is_suspected_after_the_hang_timeout() -> None:
     [found] = watch(lambda t: still(), 12, paced(0.1))
     assert "no CPU, I/O or collective" in found.reason
     assert watch(lambda t: still(), 9.9, paced(0.1)) == []
 
 
 def test_the_limit_follows_the_jobs_own_pace() -> None:
-    assert watch(lambda t: still(), 39, paced(2.0)) == []
-    assert len(watch(lambda t: still(), 45, paced(2.0))) == 1
+    assert watch(lambda t: still(), 790, paced(40.0, None)) == []
+    assert len(watch(lambda t: still(), 804, paced(40.0, None))) == 1
 
 
 def test_silence_while_nobody_waits_is_nobodys_business() -> None:
@@ -83,7 +83,7 @@ def test_a_heartbeat_threads_crumbs_are_no_progress() -> None:
     assert watch(lambda t: still(cpu_s=5 + 0.001 * t, io_bytes=int(20 * t)), 30, paced(0.1))
 
 
-@pytest.mark.parametrize("phase", ["ASIDE", "BETWEEN", "BLOCK_END", "SETUP"])
+@pytest.mark.parametrize("phase", ["ASIDE", "SETUP"])
 def test_rank_zero_may_save_for_half_a_minute(phase: str) -> None:
     assert watch(lambda t: still(phase=phase), 60, paced(0.1)) == []
 
@@ -103,8 +103,31 @@ def test_time_that_nobody_watched_counts_for_nothing() -> None:
     assert machine.step([still(state="T")], 3600.0) == []
 
 
-def test_before_any_step_the_long_patience_counts() -> None:
-    assert watch(lambda t: still(), 60) == []
+def test_default_hang_timeout_is_ten_minutes() -> None:
+    assert watch(lambda t: still(), 599, paced(0.1, None)) == []
+    assert len(watch(lambda t: still(), 601, paced(0.1, None))) == 1
+
+
+@pytest.mark.parametrize("phase", ["STEP", "BETWEEN"])
+def test_explicit_timeout_does_not_depend_on_sampled_step_times(phase: str) -> None:
+    for machine in (VitalsMachine(VitalsConfig(hang_timeout_s=3)), paced(5.0, 3)):
+        assert len(watch(lambda t: still(step=45, phase=phase), 4, machine)) == 1
+
+
+def test_zero_timeout_still_detects_stopped_workers() -> None:
+    assert watch(lambda t: still(), 1000, paced(0.1, 0)) == []
+    assert len(watch(lambda t: still(state="T"), 1, paced(0.1, 0))) == 1
+
+
+def test_progress_refutes_a_suspicion() -> None:
+    [hung] = watch(lambda t: still(), 12, paced(0.1))
+    assert not has_resumed(hung, still(cpu_s=5.02))
+    for later in (still(step=1), still(phase="GATE"), still(collectives=8), still(cpu_s=5.2)):
+        assert has_resumed(hung, later)
+    [stopped] = watch(lambda t: still(state="T"), 1)
+    assert has_resumed(stopped, still()) and not has_resumed(stopped, still(state="T"))
+    [corrupt] = watch(lambda t: still(lie="impossible step"), 1)
+    assert not has_resumed(corrupt, still(step=1))
 
 
 def test_the_one_behind_in_collectives_is_waited_for() -> None:

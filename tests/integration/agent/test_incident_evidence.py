@@ -1,0 +1,77 @@
+"""Evidence is listed under the right incident, however the agent's events interleave."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+from typing import Any
+
+import pytest
+
+from keepstep.agent import witness
+from keepstep.core.events import WorkerExited, WorkerSuspected
+from keepstep.wire.messages import Answer, Ask
+
+pytestmark = pytest.mark.integration
+
+IDLE = """
+import time, worker_side
+connection = worker_side.park()
+connection.receive()
+print("announced")
+time.sleep(120)
+"""
+
+
+async def start_ranks(node: Any) -> None:
+    await node.start(0, 1)
+    await node.announce(0, 0, 1)
+    await node.until(lambda: node.log(0) and node.log(1), "the announcement")
+
+
+async def kill(node: Any, worker: int) -> None:
+    os.kill(node.pid(worker), signal.SIGKILL)
+    await node.event(WorkerExited, worker=worker)
+
+
+async def evidence_folders(node: Any, incident: int, victim: int) -> dict[str, list[str]]:
+    about = {"incident": incident, "generation": 0, "victims": [victim]}
+    await node.send(Ask(request=incident, what="evidence", about=about))
+    return json.loads((await node.event(Answer, request=incident)).data)["folders"]
+
+
+@pytest.mark.parametrize(
+    "write_delay_s", [0, 60], ids=["second death before first inquiry", "inquiry before write"]
+)
+def test_each_incident_lists_its_own_victim(
+    node: Any, monkeypatch: pytest.MonkeyPatch, write_delay_s: float
+) -> None:
+    monkeypatch.setattr(witness, "NOTE_DELAY_S", write_delay_s)
+
+    async def scenario() -> None:
+        async with node(IDLE) as n:
+            await start_ranks(n)
+            await kill(n, 0)
+            await kill(n, 1)
+            assert await evidence_folders(n, incident=1, victim=0) == {"0": ["evidence/worker-0-1"]}
+            assert await evidence_folders(n, incident=2, victim=1) == {"1": ["evidence/worker-1-1"]}
+
+    asyncio.run(scenario())
+
+
+def test_worker_that_resumed_during_a_controller_outage_is_not_reported(node: Any) -> None:
+    async def scenario() -> None:
+        async with node(IDLE, config={"controller_timeout_s": 60}) as n:
+            await start_ranks(n)
+            port = await n.vanish()
+            os.kill(n.pid(0), signal.SIGSTOP)
+            await n.until((n.run_dir / "evidence/worker-0-1/summary.json").exists, "the suspicion")
+            await asyncio.sleep(0.1)
+            os.kill(n.pid(0), signal.SIGCONT)
+            await n.listen(port)
+            await kill(n, 1)  # events arrive in order, so a queued suspicion would precede this exit
+            assert not any(isinstance(event, WorkerSuspected) for event in n.events)
+
+    asyncio.run(scenario())
