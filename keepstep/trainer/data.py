@@ -8,11 +8,10 @@ It does not know steps, ranks' records or who restores the current random state:
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters import rng
@@ -28,13 +27,14 @@ from keepstep.trainer.adapters.samplers import (
     lone_sampler_warning,
     own_generators,
     sampler_chain,
-    set_epoch,
 )
+from keepstep.trainer.loaders.base import DataCursor
+from keepstep.trainer.loaders.components import epoch_setter
 
 MAX_REBUILDS = 3  # of one batch, after deaths of loader workers
 
 
-class Cursor:
+class Cursor(DataCursor):
     """Serves the batches of `epochs` passes over a map-style DataLoader (None: without end).
 
     `on_worker_death` is told in one sentence when a loader worker died and was replaced.
@@ -42,15 +42,20 @@ class Cursor:
     """
 
     def __init__(
-        self, loader: Any, epochs: int | None = 1, *, on_worker_death: Callable[[str], None] | None = None
+        self,
+        loader: Any,
+        epochs: int | None = 1,
+        *,
+        on_worker_death: Callable[[str], None] | None = None,
+        set_epoch: Callable[[int], None] | None = None,
     ) -> None:
-        _refuse_unrepeatable(loader)
         self.loader = loader
         self.epochs = epochs
         self.epoch = 0
         self.batch = 0
         self.batches_served = 0
         self._on_worker_death = on_worker_death or (lambda text: None)
+        self._set_epoch = set_epoch or epoch_setter(loader)
         self._samplers = sampler_chain(loader)
         _refuse_one_shot(self._samplers)
         self._generators = own_generators(loader, self._samplers)
@@ -116,7 +121,7 @@ class Cursor:
     def _start_epoch(self) -> None:
         if self._ended():
             raise StopIteration
-        set_epoch(self._samplers, self.epoch)
+        self._set_epoch(self.epoch)
         self._origin = rng.capture(self._generators)
         self._trail = 0
         self._source.skip = 0
@@ -169,6 +174,12 @@ class Cursor:
         # Others may draw from the loader's generators too: what they hold now is not only the samplers' doing.
         rng.restore_each(state["generators"], self._generators)
 
+    def reread(self, state: Mapping[str, Any], count: int) -> Iterator[list[Any]]:
+        """Yield the first `count` batches of the epoch of `state`, as one list. Call `restore` afterwards."""
+        self.restore({**state, "batch": 0, "started": False})
+        self._rebuild(verify=False)
+        yield [self._fetch() for _ in range(count)]
+
     def restart(self) -> None:
         """Begin anew, as if nothing had been served (after a rehearsal); leaves global random state alone."""
         self.close()
@@ -191,7 +202,7 @@ class Cursor:
 
     def _rebuild(self, verify: bool) -> None:
         """Make the iterator of the current epoch anew, `batch` batches in. Changes all random states."""
-        set_epoch(self._samplers, self.epoch)
+        self._set_epoch(self.epoch)
         rng.restore(self._origin, self._generators)
         self._source.skip = self.batch
         self._source.expected_trail = self._trail if verify else None
@@ -250,29 +261,6 @@ class Cursor:
         if self.loader.num_workers > 0:
             view.__dict__["_get_iterator"] = lambda: WatchedIterator(view)
         return view
-
-
-def _refuse_unrepeatable(loader: Any) -> None:
-    if not isinstance(loader, DataLoader):
-        raise UsageError(
-            f"run.steps() got a {type(loader).__name__}, of which a replacement could not find its place: "
-            "pass a torch.utils.data.DataLoader over a map-style dataset, or write run.steps(until=N) and make "
-            "the batch from step.index inside the block"
-        )
-    if isinstance(loader.dataset, IterableDataset):
-        raise UsageError(
-            f"dataset {type(loader.dataset).__name__} is iterable-style: its place cannot be found again without "
-            "reading everything before it; use a map-style dataset (__getitem__ and __len__)"
-        )
-    if type(loader).__iter__ is not DataLoader.__iter__:
-        raise UsageError(
-            f"{type(loader).__name__} makes iterators of its own: pass the plain torch DataLoader, and move "
-            "what its __iter__ adds into the step or the collate_fn"
-        )
-    if loader.num_workers > 0 and not loader.in_order:
-        raise UsageError(
-            "a DataLoader with in_order=False serves its batches in an order of chance: leave it out"
-        )
 
 
 def _refuse_one_shot(samplers: list[Any]) -> None:

@@ -7,6 +7,7 @@ batch; let the script run its asides and its block.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable
@@ -15,11 +16,12 @@ from typing import Any
 from keepstep.core.worker_events import BlockEnded, ServeState
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer import blame, device_waits, rng
+from keepstep.trainer.adapters.accelerate_state import protect_accelerators
 from keepstep.trainer.adapters.batches import Served, clone
-from keepstep.trainer.data import Cursor
 from keepstep.trainer.description import FINGERPRINT_STEP, describe_state, is_due
 from keepstep.trainer.gate import Gate
 from keepstep.trainer.groups import Place
+from keepstep.trainer.loaders.base import DataCursor
 from keepstep.trainer.proof import Proof
 from keepstep.trainer.record import Recorder
 from keepstep.trainer.recovery import Outcome, Recovery, tell_resumed
@@ -48,13 +50,14 @@ class Loop:
         session: Session,
         reports: Reports,
         *,
-        cursor: Cursor | None,
+        cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
         take_over: Callable[[], None],
     ) -> None:
         self.session = session
         self.reports = reports
+        protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
         self.recorder = Recorder(session.page, session.protected, limit, session.checks)
         self.recorder.on_record = session.keeper.send
@@ -75,6 +78,7 @@ class Loop:
         self._took_over = False
         self._served: list[Served] = []  # since the last commit
         self._replay: deque[Served] = deque()
+        self._trailing: list[Served] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -109,7 +113,11 @@ class Loop:
                 session.final_step = session.steps_done
                 self.proof.at_end(session.final_step)
                 raise StopIteration
-            step = self._serve()
+            try:
+                step = self._serve()
+            except StepInterrupted:  # in a collective of the loader
+                session.rewind_due = True
+                continue
             if step is not None:
                 return step
             if self.pass_empty_gate():
@@ -127,7 +135,8 @@ class Loop:
             self._put_back()
             self.gate.scalers.forget_step()
             self._micro = 0
-            if not all(served.is_intact() for served in self._served):
+            replayable = self._cursor is None or self._cursor.replayable
+            if not all(replayable and served.is_intact() for served in self._served):
                 self._fetch_again()
             self._replay = deque(self._served)
         if self._replay:
@@ -142,7 +151,7 @@ class Loop:
         if self._replay:
             served = self._replay.popleft()
             rng.restore(served.rng)
-            return self._make_step(served.batch)
+            return self._make_step(served.batch, retry=True)
         if not self._served:
             self._boundary()
         if self._until is not None and self.session.machine.step_count >= self._until:
@@ -152,7 +161,7 @@ class Loop:
             self._served.append(Served(None, fetched))
             return self._make_step(None)
         try:
-            batch = self._cursor.next_batch()
+            batch = self._call_loader(self._cursor.next_batch)
         except StopIteration:
             return None
         self._served.append(Served(batch, rng.capture()))
@@ -166,7 +175,21 @@ class Loop:
         rng.restore(self.recorder.start_rng)
         self._served.clear()
 
-    def _make_step(self, batch: Any) -> Step:
+    def _call_loader(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a method of the cursor. Raises StepInterrupted if a failure interrupts its collectives."""
+        assert self._cursor is not None
+        if not self._cursor.communicates:
+            return method(*args, **kwargs)
+        groups = self.session.groups
+        groups.settle(place=Place.ASIDE)
+        try:
+            return method(*args, **kwargs)
+        finally:
+            groups.settle(place=Place.OUTSIDE)
+
+    def _make_step(self, batch: Any, *, retry: bool = False) -> Step:
+        if self._cursor is not None:
+            batch = self._call_loader(self._cursor.deliver, batch, retry=retry)
         number, micro = self.session.machine.step_count, self._micro
         self._micro += 1
         served = clone(batch) if self._clones_batches else batch
@@ -220,6 +243,7 @@ class Loop:
         """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
         self.session.closed_gates = closed_gates
         self._strays.forget()
+        self._trailing.clear()
         self._served.clear()
         self._replay.clear()
         self.session.rewind_due = False
@@ -350,6 +374,7 @@ class Loop:
         """
         session = self.session
         session.groups.settle(place=Place.CLOSING)
+        retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()
         self._replay.clear()
         self.gate.passed = False
@@ -357,6 +382,8 @@ class Loop:
         steps = session.steps_done
         first = session.closed_gates == 0
         try:
+            if first:
+                self._redeliver(retried)
             self.gate.reach(closed_gates=session.closed_gates + 1)
             session.closed_gates += 1
             session.tell(_BLOCK_ENDED)
@@ -374,6 +401,15 @@ class Loop:
             self.proof.at_end(steps)
         session.page.enter(Phase.DONE)
         return True
+
+    def _redeliver(self, trailing: list[Served]) -> None:
+        """Join the loader's collectives for the batches that a replacement fetches before it leaves the loop."""
+        if self._cursor is None or not self._cursor.communicates:
+            return
+        with contextlib.suppress(StepInterrupted):  # the gate recovers
+            for served in trailing:
+                self._call_loader(self._cursor.deliver, served.batch, retry=True)
+        self.session.groups.settle(place=Place.CLOSING)
 
     def _serve_to_the_last(self) -> None:
         """A rank that has finished stays a source until those who copy from it are done."""

@@ -19,8 +19,9 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from keepstep.errors import UsageError
-from keepstep.trainer.adapters.samplers import NO_BATCH, sampler_chain, set_epoch
+from keepstep.trainer.adapters.samplers import NO_BATCH
 from keepstep.trainer.gloo_threads import await_rest
+from keepstep.trainer.loaders.components import epoch_setter
 
 
 def start(backend: str | None, reason: str) -> None:
@@ -76,17 +77,17 @@ class PlainLoop:
         torch.amp.GradScaler.step = self._counted(self._scaled_step)  # type: ignore[method-assign]
 
     def _walk(self, loader: Any, epochs: int | None) -> Iterator[Any]:
-        epoch = 0
+        epoch, set_epoch = 0, epoch_setter(loader)
         while epochs is None or epoch < epochs:
             if loader is None:
                 yield None
                 continue
-            set_epoch(sampler_chain(loader), epoch)
+            set_epoch(epoch)
             is_empty = True
             for batch in loader:
                 is_empty = False
                 yield batch
-            if is_empty:
+            if is_empty and (epoch > 0 or epochs == 1):  # a checkpoint may be at the end of epoch 0
                 raise UsageError(NO_BATCH)
             epoch += 1
 

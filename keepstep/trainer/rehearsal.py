@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.errors import StepInterrupted
 from keepstep.trainer.adapters.wrappers import find_wrappers, with_built
-from keepstep.trainer.data import Cursor
+from keepstep.trainer.loaders.base import DataCursor
 from keepstep.trainer.shadow import Shadow
 from keepstep.trainer.step import Step
 
@@ -29,7 +29,7 @@ def _steps_needed() -> int:
 class Rehearsal:
     """The sandbox's steps. `become_rank`: park until there is a rank; False: first follow its living player."""
 
-    def __init__(self, loop: Loop, cursor: Cursor | None, become_rank: Callable[[], bool]) -> None:
+    def __init__(self, loop: Loop, cursor: DataCursor | None, become_rank: Callable[[], bool]) -> None:
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
@@ -57,6 +57,7 @@ class Rehearsal:
             except StopIteration:
                 self._cursor.restart()
                 batch = self._cursor.next_batch()
+            batch = self._cursor.deliver(batch)
         micro = self._micro
         self._micro += 1
         self._step = Step(self._loop, number=self._done, micro=micro, index=micro, batch=batch)

@@ -5,16 +5,23 @@ Duck typing on purpose: many projects write their own DistributedSampler with th
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader, RandomSampler, Sampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters.rng import is_generator
 
 NO_BATCH = "the data loader yields no batch at all: is the dataset empty, or drop_last too strict?"
 _PART_NAMES = ("batch_sampler", "sampler", "_sampler", "base_sampler", "data_source")
+# Library classes that store the rank, by module.
+_RANK_HOLDERS = {
+    "accelerate.data_loader": ("BatchSamplerShard",),
+    "accelerate.state": ("AcceleratorState", "PartialState"),
+    "datasets.iterable_dataset": ("DistributedConfig",),
+}
 
 
 def sampler_chain(loader: Any) -> list[Any]:
@@ -51,25 +58,39 @@ def set_epoch(samplers: Sequence[Any], epoch: int) -> None:
 
 def shards_by_rank(sampler: Any) -> bool:
     """True when the sampler serves one rank's share."""
-    return type(getattr(sampler, "rank", None)) is int and _shares(sampler) is not None
+    return type(getattr(sampler, _rank_attribute(sampler), None)) is int and _shares(sampler) is not None
+
+
+def _rank_attribute(sampler: Any) -> str:
+    return "process_index" if "process_index" in getattr(sampler, "__dict__", ()) else "rank"
 
 
 def _shares(sampler: Any) -> int | None:
-    for name in ("num_replicas", "world_size"):
+    for name in ("num_replicas", "world_size", "num_processes"):
         if type(value := getattr(sampler, name, None)) is int:
             return value
     return None
 
 
 def sharding_samplers(objects: Iterable[Any]) -> list[Any]:
-    """Samplers that serve one rank's share, among `objects` or in a loader among them: an evaluation has its own."""
-    found: list[Any] = []
+    """Return the samplers, iterable datasets and library state among `objects` that select data by rank."""
+    holders = tuple(
+        getattr(sys.modules[module], name)
+        for module, names in _RANK_HOLDERS.items()
+        for name in names
+        if hasattr(sys.modules.get(module), name)
+    )
+    # Accelerate keeps this state in the class, even while no instance exists.
+    found = [kind() for kind in holders if kind.__name__ == "PartialState" and kind._shared_state]
     for one in objects:
         if issubclass(type(one), DataLoader):  # `type`, since isinstance wakes up lazy modules and proxies
             found += sampler_chain(one)
         elif issubclass(type(one), Sampler):
             found.append(one)
-    return list({id(one): one for one in found if shards_by_rank(one)}.values())
+        elif issubclass(type(one), holders) or IterableDataset in type(one).__mro__:
+            found += [one] if _rank_attribute(one) in vars(one) else []
+    # Accelerate's state objects share one __dict__, which must be changed only once.
+    return list({id(getattr(one, "__dict__", one)): one for one in found if shards_by_rank(one)}.values())
 
 
 def set_sampler_rank(
@@ -81,7 +102,7 @@ def set_sampler_rank(
     """
     for sampler in samplers:
         try:
-            sampler.rank = _share_of(sampler, old, new, world)
+            setattr(sampler, _rank_attribute(sampler), _share_of(sampler, old, new, world))
         except UsageError:
             if not hooked:
                 raise
@@ -89,16 +110,16 @@ def set_sampler_rank(
 
 def _share_of(sampler: Any, old: int, new: int, world: int) -> int:
     """Ranks of one data-parallel share are either neighbours or a stride apart."""
-    shares = _shares(sampler) or 1
+    share, shares = getattr(sampler, _rank_attribute(sampler)), _shares(sampler) or 1
     guesses = set()
     if shares <= world and world % shares == 0:
-        if old // (world // shares) == sampler.rank:
+        if old // (world // shares) == share:
             guesses.add(new // (world // shares))
-        if old % shares == sampler.rank:
+        if old % shares == share:
             guesses.add(new % shares)
     if len(guesses) != 1:
         raise UsageError(
-            f"{type(sampler).__name__} serves share {sampler.rank} of {shares} at rank {old} of {world}; which one rank "
+            f"{type(sampler).__name__} serves share {share} of {shares} at rank {old} of {world}; which one rank "
             f"{new} needs cannot be told: set it in the function given to init(on_rank_change=...)"
         )
     return int(guesses.pop())

@@ -5,14 +5,12 @@ from __future__ import annotations
 import multiprocessing
 
 import pytest
-from torch.utils.data import (
-    DataLoader,
-    IterableDataset,
-)
+from torch.utils.data import DataLoader
 
 from keepstep.errors import UsageError
 from keepstep.trainer import api
 from keepstep.trainer.data import Cursor
+from keepstep.trainer.loaders.factory import make_cursor
 from tests.unit.trainer.loaders import (
     LOADERS,
     Augmented,
@@ -22,31 +20,19 @@ from tests.unit.trainer.loaders import (
 )
 
 
-class Stream(IterableDataset):
-    def __iter__(self):
-        return iter(range(3))
-
-
-class OwnLoader(DataLoader):
-    def __iter__(self):
-        return iter([1, 2])
-
-
 @pytest.mark.parametrize(
     ("loader", "says"),
     [
-        ([1, 2, 3], "list.*until=N"),
-        ((i for i in range(3)), "generator.*until=N"),
-        (DataLoader(Stream()), "Stream is iterable-style"),
-        (OwnLoader(Augmented()), "OwnLoader makes iterators of its own"),
+        (100, "not int.*until=N"),
+        ((i for i in range(3)), "generator.*only once"),
         (DataLoader(Augmented(), num_workers=1, in_order=False), "in_order"),
         (DataLoader(Augmented(), sampler=(i for i in range(3))), "read only once"),
     ],
-    ids=["list", "generator", "iterable dataset", "own __iter__", "in_order", "one-shot sampler"],
+    ids=["number", "generator", "in_order", "one-shot sampler"],
 )
 def test_data_that_cannot_be_served_again_is_refused_with_the_cure(loader, says):
     with pytest.raises(UsageError, match=says):
-        Cursor(loader)
+        make_cursor(loader, 1, log=print, on_inexact=print)
 
 
 def test_sampler_that_draws_amid_the_training_draws_is_refused():

@@ -1,0 +1,49 @@
+"""The interface between the training loop and a data source."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+
+class DataCursor(ABC):
+    """Iterates over `loader` for several epochs, at a position that another process can restore.
+
+    Attributes:
+        communicates: `next_batch` and `deliver` may run collectives, so all ranks must call them together.
+        replayable: A retried step can reuse the fetched batches instead of restoring the position.
+    """
+
+    loader: Any
+    communicates = False
+    replayable = True
+
+    @abstractmethod
+    def next_batch(self) -> Any:
+        """Fetch the next item for `deliver`. Raises StopIteration after the last epoch."""
+
+    def deliver(self, fetched: Any, *, retry: bool = False) -> Any:
+        """Turn a fetched item into the script's batch. Called again, with `retry`, when its step is retried."""
+        return fetched
+
+    @abstractmethod
+    def state(self) -> dict[str, Any]:
+        """Return the position. Its key "served" counts the batches of all epochs."""
+
+    @abstractmethod
+    def restore(self, state: Mapping[str, Any], *, verify: bool = True) -> None:
+        """Move to a position without communicating. The caller restores the global RNG state afterwards.
+
+        Args:
+            state: A result of `state`.
+            verify: False if `state` is another rank's, so that only its counts apply.
+        """
+
+    @abstractmethod
+    def restart(self) -> None:
+        """Move to the start of the first epoch."""
+
+    @abstractmethod
+    def warnings(self, world_size: int) -> tuple[str, ...]:
+        """Return the warnings to log before training starts."""
