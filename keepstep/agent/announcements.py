@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from keepstep.core.actions import Announce, Release, StandBy
+from keepstep.core.actions import Announce, Release, SetProtected, StandBy
 from keepstep.wire.changes import changed
 from keepstep.wire.codec import as_json, from_json
 from keepstep.wire.messages import AnnounceChange, Fenced
@@ -23,6 +23,7 @@ class Announcements:
         )
         # Pages and records of an earlier world (before a restart of every rank) say nothing about this one.
         self.fresh_since = 0
+        self.protection: SetProtected | None = None  # the controller repeats it to a restarted agent
         self._standing_by: dict[int, StandBy] = {}
         self._released: set[int] = set()
         self._member_since: dict[int, int] = {}
@@ -90,9 +91,11 @@ class Announcements:
         reason = self.fenced(worker)
         return self.newest if reason is None else Fenced(reason=reason)
 
-    def greetings(self, worker: int) -> list[Announce | Fenced | StandBy | Release]:
+    def greetings(self, worker: int) -> list[Announce | Fenced | StandBy | Release | SetProtected]:
         """All that a worker missed before its connection was there, in order."""
-        missed: list[Announce | Fenced | StandBy | Release] = []
+        missed: list[Announce | Fenced | StandBy | Release | SetProtected] = []
+        if self.protection is not None:
+            missed.append(self.protection)
         if self.standing_by(worker):
             missed.append(self._standing_by[worker])
         if (news := self.news_for(worker)) is not None:

@@ -306,7 +306,7 @@ class Controller:
             case act.FindLender() | act.TakeMachine() | act.GiveBack():
                 assert self.lending is not None
                 self.lending.carry_out(action)
-            case act.StandBy() | act.KillWorker() | act.CheckSpare() | act.Lend() | act.Prepare():
+            case _ if isinstance(action, (act.StandBy, act.KillWorker, *act.FOR_ONE_WORKER)):
                 self._send(self._places.get(action.worker, ("", -1))[0], action)
             case act.Announce() | act.AnnounceTo():
                 self._admission.told(action)
@@ -314,7 +314,9 @@ class Controller:
                 self.deputies.announced(told.generation, self._places)
                 for link, data in self._announcer.bytes_for(self._links, action):
                     self._send(link.node, data)
-            case act.Release():
+            case act.SetProtected() if action.node:
+                self._send(action.node, action)
+            case act.Release() | act.SetProtected():
                 for node in self._links:
                     self._send(node, action)
             case act.Say():

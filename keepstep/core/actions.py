@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.core.replica_events import KeepPerRank
 from keepstep.core.types import Generation
 
 
@@ -178,6 +179,14 @@ class Release:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SetProtected:
+    """Tell the workers of `node` ("": of every node) whether a failure of any rank would be repaired."""
+
+    protected: bool
+    node: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KillWorker:
     """End a worker's whole process group (evidence first when `with_evidence`), by SIGKILL after
     `grace_s` seconds of SIGTERM (0: at once)."""
@@ -208,6 +217,7 @@ Action = (
     | StartWorker
     | StandBy
     | CheckSpare
+    | KeepPerRank
     | Lend
     | Prepare
     | StartFill
@@ -221,11 +231,12 @@ Action = (
     | Probe
     | DropAgent
     | Release
+    | SetProtected
     | KillWorker
     | Say
     | EndJob
 )
 
 # Its agent only passes these on.
-FOR_ONE_WORKER = (CheckSpare, Lend, Prepare)
+FOR_ONE_WORKER = (CheckSpare, KeepPerRank, Lend, Prepare)
 FOR_FILL_JOBS = (StartFill, EndFill)

@@ -26,6 +26,7 @@ from keepstep.core.move_events import (
 )
 from keepstep.core.move_facts import POLICY, Move, Stage
 from keepstep.core.placement import store_node, target_for
+from keepstep.core.protection import LOOP, SCRIPT, failed_check
 from keepstep.core.waiting import refill_later
 
 TRIES = 3  # targets that die while they are prepared, until the move is given up
@@ -44,6 +45,8 @@ def move_refusal(state: JobState, rank: int, to: str) -> str | None:
         return f"rank {rank} is moving already ({move.stage.value}, because of {move.reason})"
     if state.over is not None or state.finishing:
         return "the job has finished"
+    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+        return f"protection is off: {why}"
     if state.restarting or state.newest is None or not state.setup_over:
         return f"the job is in its setup: a rank can be moved from step {state.config.setup_steps} on"
     if state.config.observe:
@@ -225,6 +228,10 @@ def pursue_moves(state: JobState, now_s: float) -> None:
             enter_now(state, f"the switch was not made within {state.config.switch_timeout_s:.0f} s")
         return
     if not state.setup_over or state.incident is not None:
+        return
+    if why := failed_check(state, SCRIPT):
+        for rank in list(book.by_rank):
+            _drop(state, rank, f"protection is off: {why}")
         return
     for node, reason in book.draining.items():
         for rank in ranks_on(state, node):

@@ -15,6 +15,11 @@ from keepstep.core.job_state import JobState
 from keepstep.core.replica_rules import fingerprint_seen
 
 TORCH = "torch"  # the check of a worker whose PyTorch lacks a piece
+# These two checks turn protection off for every rank, whichever rank fails them.
+LOOP = "training loop"  # updates are made without a commit barrier
+SCRIPT = "script"  # the script did something that a recovery could not repeat
+
+_CONSEQUENCES = {LOOP: "a failure would restart the script", SCRIPT: "a failure would end the job"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +37,8 @@ def protection(state: JobState) -> Protection:
         return Protection(on=False, reason="mode observe: failures are watched, nothing is done")
     if state.twins_differ:
         return Protection(on=False, reason=state.twins_differ)
+    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+        return Protection(on=False, reason=why)
     newest = None if state.restarting else state.newest
     failing = {
         state.places[worker]: reason
@@ -44,6 +51,22 @@ def protection(state: JobState) -> Protection:
     first = min(failing)
     more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
     return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+
+
+def failed_check(state: JobState, check: str) -> str | None:
+    """Why `check` fails on some member of the newest generation, or None."""
+    for worker, failing in state.self_checks.items():
+        if check in failing and state.is_member(worker):
+            return failing[check]
+    return None
+
+
+def count_lost_steps(state: JobState) -> None:
+    """Charge the open incident with all updates so far: the job restarts or ends."""
+    if state.incident is not None:
+        workers = state.members.workers
+        steps = (workers[number].step for number in state.places if number in workers)
+        state.incident.steps_lost = max(state.incident.steps_lost, state.published, *steps)
 
 
 def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
@@ -62,6 +85,7 @@ def never_protected(state: JobState, gone: Sequence[int]) -> str | None:
 def end_unprotected(state: JobState, why: str, now_s: float) -> None:
     """As without Keepstep: the death of a worker ends the job with its exit code."""
     death = state.incident.reason if state.incident is not None else "a member is gone"
+    count_lost_steps(state)
     state.close_incident(now_s, "unprotected")
     state.end(state.last_exit_code or 1, f"{death}; protection is off ({why})", now_s)
 
@@ -72,14 +96,17 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     known = event.check in failing
     if event.check == TORCH:  # one installation serves all of them: said once
         known = any(TORCH in others for others in state.self_checks.values())
+    announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
     failing[event.check] = event.reason
     if known or event.worker not in state.members.workers:
         return
     _note(state, event.worker, event.check, event.reason)
-    name = state.name(event.worker)
-    state.say(
-        f"protection off: {name}: {event.reason}. Training goes on; its death would end the job", "error"
-    )
+    if not announced:
+        name = state.name(event.worker)
+        consequence = _CONSEQUENCES.get(event.check, "its death would end the job")
+        state.say(
+            f"protection off: {name}: {event.reason.rstrip('.')}. Training goes on; {consequence}", "error"
+        )
 
 
 def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
@@ -88,9 +115,12 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     if failing.pop(event.check, None) is None:
         return
     _note(state, event.worker, event.check, "")
+    if event.check == LOOP and failed_check(state, LOOP):
+        return  # logged once, when the last rank has entered the loop
     still = protection(state)
     outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
-    state.say(f"{state.name(event.worker)}: its {event.check} is kept again; {outcome}")
+    what = "run.steps() has started" if event.check == LOOP else f"its {event.check} is kept again"
+    state.say(f"{state.name(event.worker)}: {what}; {outcome}")
 
 
 def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:

@@ -18,7 +18,16 @@ from keepstep.core.moves import move_marks, pursue_moves
 from keepstep.core.node_watch import explains_complaint, watch_marks
 from keepstep.core.observing import observe
 from keepstep.core.placement import heirs, moved_along, store_node
-from keepstep.core.protection import end_unprotected, never_protected, unprotected
+from keepstep.core.protection import (
+    LOOP,
+    SCRIPT,
+    count_lost_steps,
+    end_unprotected,
+    failed_check,
+    never_protected,
+    unprotected,
+)
+from keepstep.core.protection_status import publish_protection
 from keepstep.core.spare_checks import check_marks, pursue_checks
 from keepstep.core.telling import tell_changes
 from keepstep.core.types import Generation
@@ -34,6 +43,7 @@ def pursue(state: JobState, now_s: float) -> None:
         return
     _pursue(state, now_s)
     tell_changes(state, now_s)
+    publish_protection(state)
 
 
 def _pursue(state: JobState, now_s: float) -> None:
@@ -114,12 +124,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         return
     if not state.setup_over:
         reason = state.incident.reason if state.incident else "a member is gone"
-        _start_again(
-            state,
-            "restarted_in_setup",
-            f"{reason}, before step {state.config.setup_steps} was published",
-            now_s,
-        )
+        _restart_setup(state, reason, now_s)
         return
     if why := unprotected(state, gone):
         end_unprotected(state, why, now_s)
@@ -149,6 +154,16 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     state.append(generation, _explain(state, newest, generation), now_s)
     for number in comrades:
         state.kill(number, f"all ranks of {state.members.workers[number].node} have moved together")
+
+
+def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
+    """Restart a job that has no protected step to continue from."""
+    count_lost_steps(state)
+    if failed_check(state, LOOP):
+        _start_again(state, "rollback", f"{reason}, while training unprotected", now_s)
+    else:
+        reason = f"{reason}, before step {state.config.setup_steps} was published"
+        _start_again(state, "restarted_in_setup", reason, now_s)
 
 
 def _start_again(state: JobState, resolution: str, reason: str, now_s: float) -> None:
@@ -227,12 +242,9 @@ def _answer_complaint(state: JobState, now_s: float) -> None:
     state.open_incident("complaint", reason, now_s, complaint.failed_s, None)
     state.same_map_streak += 1
     if not state.setup_over:
-        _start_again(
-            state,
-            "restarted_in_setup",
-            f"{reason}, before step {state.config.setup_steps} was published",
-            now_s,
-        )
+        _restart_setup(state, reason, now_s)
+    elif why := failed_check(state, SCRIPT):
+        end_unprotected(state, why, now_s)
     elif state.same_map_streak > state.config.same_map_limit:
         state.end(1, f"{reason}; {state.same_map_streak - 1} generations in a row came to nothing", now_s)
     else:

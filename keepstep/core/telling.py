@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from keepstep.core import placement
-from keepstep.core.actions import Announce, AnnounceTo
+from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 
 if TYPE_CHECKING:
     from keepstep.core.job_state import JobState
@@ -25,6 +25,8 @@ class Telling:
     known: Announce | None = None
     next_s: float = 0.0  # not before, unless there is a new generation
     due_s: float | None = None
+    protected: bool | None = None  # the last `SetProtected`; None before the first
+    replicated: bool | None = None  # whether every shard has a replica; None while unknown
 
 
 def news(state: JobState, reason: str) -> Announce:
@@ -41,6 +43,8 @@ def news(state: JobState, reason: str) -> Announce:
 
 def tell_joined(state: JobState, node: str, now_s: float) -> None:
     """An agent is here that may have heard nothing, or not the newest."""
+    if state.telling.protected is not None:
+        state.actions.append(SetProtected(protected=state.telling.protected, node=node))
     if not _worth_telling(state):
         return
     assert state.newest is not None

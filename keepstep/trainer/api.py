@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator
@@ -19,9 +20,11 @@ from keepstep.trainer import devices, niceness, output, plain
 from keepstep.trainer.adapters.loader_workers import keep_belongings
 from keepstep.trainer.adapters.pipelines import begin_every_step_clean
 from keepstep.trainer.adapters.wrappers import note_new_ones
+from keepstep.trainer.checks import LAST_REJECTED_STEP
 from keepstep.trainer.data import Cursor
 from keepstep.trainer.elastic import BACKEND_NAME, register
 from keepstep.trainer.ends import EXIT_UNWOUND, Ends, decides_on_rubbish
+from keepstep.trainer.error_origin import caller_location
 from keepstep.trainer.groups import Place
 from keepstep.trainer.journal import Journal
 from keepstep.trainer.link import Identity
@@ -33,6 +36,7 @@ from keepstep.trainer.recovery import connect_group, meet, open_fabric
 from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.step import Step
+from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.trainer.unnamed import notice_schedulers
 from keepstep.wire.page import Phase
 
@@ -41,6 +45,13 @@ SPAWNED = (
     "script once more: put what trains under `if __name__ == '__main__':`."
 )
 GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto")'
+LATE_REPORT = (
+    "run.report() after optimizer.step(): a rank that died in between would leave no line. Report before it."
+)
+COLLECTIVE_BEFORE_FINISH = (
+    "the script communicates between its loop and run.finish(), which a replacement could not repeat. "
+    "For protection, call run.finish() first."
+)
 
 _current: Run | None = None
 
@@ -104,6 +115,8 @@ def _init_protected(
     groups = session.groups
     register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"])
     note_new_ones()
+    track_joins()
+    groups.connect_new = functools.partial(_connect_new_group, session)
     if generation is not None and generation.fresh:
         rank = _rank_in(session, generation)
         _start_fresh(session, generation)
@@ -116,11 +129,24 @@ def _init_protected(
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
     if not session.rehearsing:
         session.tell(Connected(generation=session.generation_number))
-    return Run(
-        session,
-        Promotion(session, rank, on_rank_change, symmetric=symmetric),
-        Reports(session.identity.run_dir, session.worker),
-    )
+    reports = Reports(session.identity.run_dir, session.worker)
+    session.unmanaged = UnmanagedUpdates(session, reports)
+    return Run(session, Promotion(session, rank, on_rank_change, symmetric=symmetric), reports)
+
+
+def _connect_new_group(session: Session, group: Any) -> None:
+    assert session.store is not None
+    try:
+        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
+        arrivals = f"arrived/{group.short_key}/"
+        session.store.set(f"{arrivals}{group.getRank()}", "1")
+        session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
+        connect_group(session, group)
+    except (RuntimeError, ProtectionError, TimeoutError) as error:
+        session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
+        if session.groups.place is not Place.SETUP:
+            raise
+        session.strand()
 
 
 def _rank_in(session: Session, generation: Generation) -> int:
@@ -153,15 +179,6 @@ def _start_fresh(session: Session, generation: Generation) -> None:
         session.strand()
     groups = session.groups
     groups.journal = Journal()
-
-    def connect_new(group: Any) -> None:
-        try:
-            connect_group(session, group)
-        except (RuntimeError, ProtectionError) as error:
-            groups.poison(f"setup, group of ranks {group.ranks}: {error}")
-            session.strand()
-
-    groups.connect_new = connect_new
     groups.settle(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
     if groups.poisoned:
         session.strand()
@@ -179,13 +196,22 @@ class Run:
         self._finishes = 0
         self._on_promote: list[Callable[[int], None]] = []
         self._told_of_gpus = False
+        self._warned_of_report = False
+        self._collectives_at_end: int | None = None  # this rank's count when it left the loop
 
     # ---- who am I -------------------------------------------------------------------------------
 
     @property
     def is_protected(self) -> bool:
-        """Whether a failure of this run would be repaired."""
-        return self._session is not None
+        """Whether the failure of any one rank would be repaired, as far as this rank knows.
+
+        It can change during training, and ranks learn of a change at slightly different times:
+        do not make a collective depend on it.
+        """
+        session = self._session
+        if session is None or session.groups.observing or session.checks.failing:
+            return False
+        return session.job_protected and not (self._looped and session.world_size == 1)
 
     @property
     def live(self) -> bool:
@@ -226,7 +252,8 @@ class Run:
         if session is None:
             return
         if self._looped:
-            raise UsageError("run.protect() after run.steps(): protect everything before the loop.")
+            session.unsupported("run.protect() after run.steps(): protect everything before the loop.")
+            return
         session.protected.add(**objects)
         if per_rank:
             session.protected.add_per_rank(**per_rank)
@@ -268,6 +295,10 @@ class Run:
             return iter(plain.PlainLoop(loader, epochs, until))
         assert self._promotion is not None
         assert self._reports is not None
+        assert session.unmanaged is not None
+        unprotected = functools.partial(self._unprotected_steps, loader, epochs, until)
+        if reason := session.unmanaged.obstacle():
+            return unprotected(reason)
         cursor = None if loader is None else Cursor(loader, epochs, on_worker_death=session.say)
         session.protected.check(symmetric=self._promotion.symmetric)
         if not session.rehearsing:
@@ -284,27 +315,68 @@ class Run:
         begin_every_step_clean()
         if not session.rehearsing:
             session.end_setup()
-        return self._walk(self._loop)
+        session.groups.close_loop = self._close_loop
+        return self._walk(session, self._loop, unprotected)
 
-    @staticmethod
-    def _walk(loop: Loop) -> Iterator[Step]:
+    def _walk(
+        self, session: Session, loop: Loop, unprotected: Callable[[str], Iterator[Any]]
+    ) -> Iterator[Step]:
+        assert session.unmanaged is not None
+        if reason := session.unmanaged.obstacle():  # join() was entered after run.steps() was called
+            yield from unprotected(reason)
+            return
+        session.unmanaged.start_protected_loop()
         while True:
             try:
                 step = loop.next_step()
             except StopIteration:
+                self._collectives_at_end = session.groups.collectives
                 return
-            yield step
+            try:
+                yield step
+            except GeneratorExit:
+                if session.groups.place is Place.OUTSIDE:
+                    self._collectives_at_end = session.groups.collectives
+                    session.groups.settle(place=Place.AFTER_BREAK)
+                raise
+
+    def _unprotected_steps(
+        self, loader: Any, epochs: int | None, until: int | None, reason: str
+    ) -> Iterator[plain.PlainStep]:
+        assert self._session is not None
+        assert self._session.unmanaged is not None
+        self._loop = None
+        self._session.unmanaged.start_unprotected_loop(reason)
+        return iter(plain.PlainLoop(loader, epochs, until))
+
+    def _close_loop(self) -> None:
+        """After a `break`, wait until every rank has left the loop."""
+        session = self._session
+        assert session is not None
+        assert self._loop is not None
+        if not session.closed_gates and decides_on_rubbish(session):
+            session.leave("the script left its loop over a step that is void", status=EXIT_UNWOUND)
+        while not session.closed_gates:
+            self._loop.pass_empty_gate()
 
     def report(self, **values: Any) -> None:
         """Note numbers of the step under way (its loss), before optimizer.step(): each committed step has
-        exactly one line in the run directory's reports."""
-        if self._reports is None or not self.live:
+        exactly one line in the run directory's reports.
+
+        An invalid call raises UsageError in the first steps. Later it is ignored, with one warning.
+        """
+        if self._session is None or self._reports is None or not self.live:
             return
-        if self._loop is not None and self._loop.in_block and self._loop.gate.passed:
-            raise UsageError(
-                "run.report() after optimizer.step(): a rank that died in between would leave no line. Report before it."
-            )
-        self._reports.add(values)
+        try:
+            if self._loop is not None and self._loop.in_block and self._loop.gate.passed:
+                raise UsageError(LATE_REPORT)
+            self._reports.add(values)
+        except UsageError as error:
+            if self._session.page.step <= LAST_REJECTED_STEP:
+                raise
+            if not self._warned_of_report:
+                self._warned_of_report = True
+                self._session.say(f"{caller_location()}: ignored: {error}")
 
     def finish(self, work: Callable[[], None]) -> None:
         """Do `work` once, on rank 0, after the loop, protected: if its player dies, the replacement does it.
@@ -312,16 +384,15 @@ class Run:
         It is refused to communicate: the others wait for its end.
         """
         session = self._session
-        if session is None:
+        if session is None or (self._loop is None and session.checks.failing):  # trained unprotected
             if dist.get_rank() == 0:
                 work()
             return
         if self._loop is None:
             raise UsageError("run.finish() before run.steps(): it is what comes after the loop.")
-        if not session.closed_gates and decides_on_rubbish(session):
-            session.leave("the script left its loop over a step that is void", status=EXIT_UNWOUND)
-        while not session.closed_gates:  # left by `break`: the work is protected once every rank is here
-            self._loop.pass_empty_gate()
+        if self._collectives_at_end not in (None, session.groups.collectives):
+            session.disable_protection(COLLECTIVE_BEFORE_FINISH)
+        self._close_loop()
         done = False
         self._finishes += 1
         while session.closed_gates <= self._finishes:  # one gate ends the loop, and one each work

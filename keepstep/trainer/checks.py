@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
+from keepstep.core.protection import SCRIPT
+from keepstep.errors import UsageError
 
 # How often a check must have held in a row before it is believed again.
 HELD_BEFORE_PASSED = 10
+# Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
+LAST_REJECTED_STEP = 3
 
 
 class Checks:
@@ -26,6 +30,27 @@ class Checks:
         self._send = send
         self._say = say
         self._held: dict[str, int] = {}  # check that fails -> how often it held since
+        self.on_disabled: Callable[[], None] = lambda: None
+
+    @property
+    def disabled(self) -> bool:
+        """Whether this worker has turned protection off for the rest of the job."""
+        return SCRIPT in self._held
+
+    def unsupported(self, reason: str, step: int) -> None:
+        """Handle something in the script that a recovery could not repeat: turn protection off.
+
+        Raises:
+            UsageError: Instead, if training has only just started.
+        """
+        if step <= LAST_REJECTED_STEP and not self.disabled:
+            raise UsageError(reason)
+        self.disable(reason, step)
+
+    def disable(self, reason: str, step: int) -> None:
+        """Turn protection off for every rank, for the rest of the job."""
+        self.failed(SCRIPT, reason, step)
+        self.on_disabled()
 
     @property
     def failing(self) -> bool:
@@ -44,6 +69,10 @@ class Checks:
             return
         self._held[check] += 1
         if self._held[check] >= HELD_BEFORE_PASSED:
-            del self._held[check]
             self._say(f"its {check} is kept again")
+            self.passed(check)
+
+    def passed(self, check: str) -> None:
+        """Clear a failed check at once."""
+        if self._held.pop(check, None) is not None:
             self._send(SelfCheckPassed(worker=self._worker, check=check))

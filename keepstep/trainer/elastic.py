@@ -23,7 +23,7 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer import solo
 from keepstep.trainer.far_gate import GATE_TAG, FarGate
 from keepstep.trainer.groups import Groups, Place
-from keepstep.trainer.journal import Journal, Told, let_the_speaker_hear, outputs_of
+from keepstep.trainer.journal import Journal, Told, let_the_speaker_hear, outputs_of, with_aliased_outputs
 from keepstep.trainer.leaving import leave_lost_step
 from keepstep.trainer.paired import paired
 from keepstep.trainer.work import (
@@ -157,19 +157,35 @@ class ElasticGroup(dist.ProcessGroup):
             and not (registry.solo or registry.poisoned)
         ):
             return self._in_background(name, arguments, options)
-        if not registry.open or self.inner is None:
+        if not (registry.open or self._admit(name)) or self.inner is None:
             return self._detour(name, arguments)
+        journal = registry.journal
         code = CODES.get(name, 0)
         place = self.note(code, byte_count(arguments), _peer(arguments) if code >= FIRST_PAIRED else 0)
         try:
-            work = self._begin(name, arguments, options)
+            in_setup = journal is not None and not journal.setup_over
+            work = self._begin(name, with_aliased_outputs(arguments) if in_setup else arguments, options)
         except RuntimeError as error:
             return self.refused(name, arguments, place, error)
-        journal = registry.journal
         told = None if journal is None else journal.begin(self.key, name, outputs_of(name, arguments))
         operation = Operation(work, self, name, arguments, place, told=told)
         registry.track(operation)
         return GuardedWork(operation, registry.waits)
+
+    def _admit(self, name: str) -> bool:
+        """Whether a collective may run although it is in no step or aside. Raises UsageError."""
+        registry = self.registry
+        if registry.forked or registry.solo:
+            return False
+        if registry.place is Place.AFTER_BREAK:
+            everyone = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_PAIRED
+            if everyone and threading.get_ident() == _MAIN:
+                registry.close_loop()
+        elif registry.place in (Place.AFTER_GATE, Place.OUTSIDE) and not registry.poisoned:
+            registry.on_misplaced(name, REFUSALS[registry.place].format(name=name))
+        else:
+            return False
+        return not registry.poisoned
 
     def _in_background(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """A thread that the script started (it saves a checkpoint, say) is in no step: nothing waits for what it does,

@@ -9,15 +9,16 @@ import os
 import signal
 import sys
 import traceback
-from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, TextIO
 
 from keepstep.core.events import ScriptFailed, UsageRefused, WorkerFinished
 from keepstep.core.observing import UNWOUND_EXIT_CODE
 from keepstep.core.script_events import ScriptEnded
-from keepstep.errors import REFUSED, UsageError
+from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.trainer import blame
+from keepstep.trainer.error_origin import is_internal
+from keepstep.trainer.error_origin import script_location as own_line
 from keepstep.trainer.exit_status import leave_status
 from keepstep.trainer.groups import Place
 from keepstep.trainer.session import Released
@@ -30,19 +31,9 @@ EXIT_REHEARSAL = 77
 EXIT_UNWOUND = UNWOUND_EXIT_CODE
 EXIT_HARDWARE = 79
 
-NO_LOOP = "the script ended without reaching run.steps(): train in `for step in run.steps(...)`"
+NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
+INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
 STDERR = 2  # whatever sys.stderr is by then
-PACKAGE = str(Path(__file__).resolve().parent.parent)
-
-
-def own_line(trace: TracebackType | None) -> str:
-    """Where in the user's script an exception came from, as file:line."""
-    frames = [
-        f
-        for f in traceback.extract_tb(trace)
-        if not f.filename.startswith(PACKAGE) and "torch" not in f.filename
-    ]
-    return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "?"
 
 
 def _register_stacks() -> TextIO | None:
@@ -102,6 +93,10 @@ class Ends:
             self._refused(error, trace)
             return
         self._older_hook(kind, error, trace)
+        hardware = blame.is_hardware(error)
+        internal = not hardware and not session.groups.failed and is_internal(error)
+        if internal and not isinstance(error, ProtectionError):
+            session.say(INTERNAL)
         sys.stderr.flush()
         sys.stdout.flush()
         if session.rehearsing or session.rank is None:
@@ -110,8 +105,12 @@ class Ends:
         if session.groups.failed:
             session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_UNWOUND)
         if session.groups.poisoned or session.rewind_due:
-            session.leave("user code outside a step choked on a poisoned step", status=EXIT_UNWOUND)
-        hardware = blame.is_hardware(error)
+            reason = (
+                "Keepstep failed during a recovery"
+                if internal
+                else "user code outside a step choked on a poisoned step"
+            )
+            session.leave(reason, status=EXIT_UNWOUND)
         session.link.deliver(
             ScriptFailed(
                 worker=session.worker,
@@ -138,10 +137,11 @@ class Ends:
         session = self._session
         if decides_on_rubbish(session):
             session.leave("the script ended itself over a step that is void", status=EXIT_UNWOUND)
+        if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
+            session.say(NO_LOOP)
         session.link.deliver(
             ScriptEnded(
                 worker=session.worker,
-                refusal=NO_LOOP if session.groups.place is Place.SETUP else "",
                 step=session.page.step,
                 published=session.page.published,
             )

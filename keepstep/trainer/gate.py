@@ -11,7 +11,6 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from keepstep.core.worker_events import ApplyUpdate, EnterGate, GatePassed, GradientsCompleted
 from keepstep.errors import UsageError
@@ -21,6 +20,7 @@ from keepstep.trainer.later_updates import refuse_later_backward
 from keepstep.trainer.leaving import mark_backward
 from keepstep.trainer.recovery import Outcome
 from keepstep.trainer.scalers import Scalers
+from keepstep.trainer.step_hooks import BarrierHook
 from keepstep.trainer.unnamed import Unnamed
 from keepstep.wire.page import Phase
 
@@ -40,11 +40,21 @@ class Gate:
         self.passed = False  # in the block that is open
         self._known: set[int] = set()
         self._unnamed = Unnamed(session.protected)
-        self._hook = register_optimizer_step_pre_hook(self._before_update)
+        self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
         self.scalers = Scalers(session.protected)
-        self.scalers.lead(lambda: loop.in_block, self.reach)
+        self.scalers.lead(lambda: loop.in_block, self.reach, session.unsupported)
         mark_backward(session.protected.parameters().values(), session.groups)
-        refuse_later_backward(session.protected.optimizers.values(), lambda: loop.in_block and self.passed)
+        refuse_later_backward(
+            session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
+        )
+
+    def _unrestorable_tensors(self) -> list[torch.Tensor]:
+        """Parameters and large buffers: no copy of them is kept for retrying a step."""
+        if not self._loop.in_block:
+            return []
+        protected, limit = self._session.protected, self._loop.recorder.small_bytes
+        parameters = [tensor for kind in protected.weights() for _, tensor in kind]
+        return parameters + [buffer for buffer in protected.buffers().values() if buffer.nbytes > limit]
 
     # ---- the hook -------------------------------------------------------------------------------
 
@@ -55,16 +65,15 @@ class Gate:
             at_start = place is Place.SETUP or (
                 place is Place.ASIDE and self._session.machine.step_count == 0
             )
-            if self._session.live and not at_start:
-                raise UsageError(
+            after_loop = place in (Place.AFTER_BREAK, Place.CLOSING)
+            if self._session.live and not at_start and not after_loop:
+                self._session.unsupported(
                     "optimizer.step() outside `with step:`: nobody could serve it again to a replacement. "
                     "Move it into the block."
                 )
             return None
-        self._unnamed.refuse_states()
-        if id(optimizer) not in self._known:
-            self._unnamed.meet(optimizer)
-            self._known.add(id(optimizer))
+        if not self._session.checks.disabled:
+            self._check_registered(optimizer)
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
             self.reach()
@@ -74,6 +83,15 @@ class Gate:
             return (args[0], wrapped, *args[2:]), kwargs
         return args, {**kwargs, "closure": wrapped}
 
+    def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
+        try:
+            self._unnamed.refuse_states()
+            if id(optimizer) not in self._known:
+                self._unnamed.meet(optimizer)
+                self._known.add(id(optimizer))
+        except UsageError as error:
+            self._session.unsupported(str(error))
+
     def _gated(self, closure: Any) -> Any:
         calls = 0
 
@@ -81,7 +99,7 @@ class Gate:
             nonlocal calls
             calls += 1
             if calls > 1:
-                raise UsageError(
+                self._session.unsupported(
                     "the optimizer evaluates its closure more than once in a step (LBFGS does): it cannot be "
                     "repeated exactly. Use an optimizer that evaluates it once."
                 )
@@ -110,6 +128,7 @@ class Gate:
         else:
             self._loop.rehearsal.at_gate()
         self.passed = True
+        self.hook.barrier_passed()
 
     def _pass(self, closed_gates: int) -> None:
         session, loop = self._session, self._loop

@@ -34,12 +34,18 @@ class Place(enum.StrEnum):
     ASIDE = "aside"
     OUTSIDE = "outside a step"
     LAST_WORK = "the work of run.finish()"
+    AFTER_BREAK = "after the loop"  # the script left it early, and has not passed the final barrier
     CLOSING = "closing"
 
 
 ALLOWED = frozenset({Place.SETUP, Place.STEP, Place.ASIDE, Place.CLOSING})
 
 _registries: weakref.WeakSet[Groups] = weakref.WeakSet()
+
+
+def reject(reason: str) -> None:
+    """Raise UsageError: the default way to handle what a recovery could not repeat."""
+    raise UsageError(reason)
 
 
 def _leave_to_the_parent() -> None:
@@ -60,7 +66,9 @@ class Groups:
         self.place = Place.SETUP
         self.solo = False
         self.poisoned = False
-        self.observing = False  # mode observe: a failure is the script's to see, as without Keepstep
+        self.observing = (
+            False  # mode observe, or protection off: a failure is the script's to see, as without Keepstep
+        )
         self.failed = ""  # what failed since the last commit, when observing
         self.forked = False  # this is a child of the training process
         self.open = False  # the fast path: live, healthy, and in a place where collectives may be
@@ -73,6 +81,10 @@ class Groups:
         self.fabric: GlooFabric | None = None
         self.connect_new: Callable[[ElasticGroup], None] | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
+        # These two raise UsageError, or turn protection off and return.
+        self.on_unsupported: Callable[[str], None] = reject
+        self.on_misplaced: Callable[[str, str], None] = lambda collective, reason: reject(reason)
+        self.close_loop: Callable[[], None] = lambda: None
         self.on_stranded: Callable[[], None] = lambda: None
         self.on_lost: Callable[[bool], None] = lambda lost: None
         _registries.add(self)
@@ -111,8 +123,10 @@ class Groups:
 
     def add(self, group: ElasticGroup) -> None:
         """A script made a group: connect it now (building a model communicates)."""
-        if self.place is not Place.SETUP:
-            raise UsageError("dist.new_group() after the first step: make every group before run.steps().")
+        if self.place not in (Place.SETUP, Place.AFTER_BREAK, Place.CLOSING):
+            # Only rank 0 runs the work of run.finish(), so a group made there could never connect.
+            unsupported = reject if self.place is Place.LAST_WORK else self.on_unsupported
+            unsupported("dist.new_group() after the first step: make every group before run.steps().")
         self.members.append(group)
         if self.ring is not None:
             group.ring = self.ring.add_group()
@@ -165,6 +179,8 @@ class Groups:
     def _miss(self, host: str) -> bool:
         """A peer is gone. Whoever is in a collective may wait for ever; elsewhere its end need not be a failure."""
         place = self.place
+        if place is Place.SETUP and all(one.is_completed() for one in self.outstanding.copy()):
+            return False  # a script with its own loop ends in this place, one rank after another
         if place in ALLOWED and place is not Place.CLOSING:
             self.poison(f"the connection to a rank at {host} has ended")
         return place in ALLOWED

@@ -79,6 +79,23 @@ def outputs_of(name: str, arguments: Sequence[Any]) -> list[torch.Tensor]:
     return flat
 
 
+def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """A collective's arguments, with its large outputs replaced by new tensors on the same memory.
+
+    `Journal.end_setup` warns about outputs that are still alive. A backend's thread drops its references some
+    time after the collective has completed, so it must not hold the tensor objects that the journal watches.
+    """
+    return (_aliased(arguments[0]), *arguments[1:]) if arguments else arguments
+
+
+def _aliased(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_aliased(item) for item in value]
+    if type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes > MAX_FLOATS_BYTES:
+        return value.detach()
+    return value
+
+
 class Journal:
     """Keeps (live setup) or replays (rehearsal) what was told, by group and collective."""
 

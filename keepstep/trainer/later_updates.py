@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 
 import torch
 
-from keepstep.errors import UsageError
+from keepstep.trainer.groups import reject
 
 REFUSAL = (
     "a backward after optimizer.step() in the same block, for another optimizer: the gate has passed, and a rank that "
@@ -20,15 +20,17 @@ REFUSAL = (
 
 
 def refuse_later_backward(
-    optimizers: Collection[torch.optim.Optimizer], committed: Callable[[], bool]
+    optimizers: Collection[torch.optim.Optimizer],
+    committed: Callable[[], bool],
+    unsupported: Callable[[str], None] = reject,
 ) -> None:
-    """Raise UsageError out of any backward that reaches one of their parameters while `committed()`."""
+    """Call `unsupported` in any backward that reaches one of their parameters while `committed()`."""
     if len(optimizers) < 2:
         return
 
     def arrived(_: torch.Tensor) -> None:
         if committed():
-            raise UsageError(REFUSAL)
+            unsupported(REFUSAL)
 
     parameters = {
         id(parameter): parameter

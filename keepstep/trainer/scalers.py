@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 
-from keepstep.errors import UsageError
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.unnamed import REFUSAL
 
@@ -21,26 +20,32 @@ class Scalers:
 
     def __init__(self, protected: Protected) -> None:
         self._optimizers = protected.optimizers
-        self._known = [one for one in protected.others.values() if isinstance(one, torch.amp.GradScaler)]
+        self._known = [
+            one
+            for one in protected.others.values()
+            if isinstance(one, torch.amp.GradScaler) and one.is_enabled()
+        ]
 
-    def lead(self, in_block: Callable[[], bool], reach: Callable[[], None]) -> None:
+    def lead(
+        self, in_block: Callable[[], bool], reach: Callable[[], None], unsupported: Callable[[str], None]
+    ) -> None:
         """Call `reach` after each `scaler.step()` in a block: where it skips the update no optimizer's hook is heard.
 
-        From then on a scaler that is not protected raises UsageError there.
+        From then on a scaler that is not protected is reported to `unsupported` there.
         """
         original = torch.amp.GradScaler.step
 
         @functools.wraps(original)
-        def step(scaler: torch.amp.GradScaler, *args: Any, **kwargs: Any) -> Any:
+        def scaled_step(scaler: torch.amp.GradScaler, *args: Any, **kwargs: Any) -> Any:
             if not in_block():
                 return original(scaler, *args, **kwargs)
             if scaler.is_enabled() and not any(scaler is one for one in self._known):
-                raise UsageError(REFUSAL.format(what=type(scaler).__name__, name="scaler"))
+                unsupported(REFUSAL.format(what=type(scaler).__name__, name="scaler"))
             result = original(scaler, *args, **kwargs)
             reach()
             return result
 
-        torch.amp.GradScaler.step = step  # type: ignore[method-assign, assignment]
+        torch.amp.GradScaler.step = scaled_step  # type: ignore[method-assign, assignment]
 
     def forget_step(self) -> None:
         """Before a redo: a scaler remembers that this step's gradients were unscaled already."""

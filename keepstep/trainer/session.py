@@ -14,8 +14,10 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from keepstep.core.actions import Announce, CheckSpare, Lend, Prepare, Release, StandBy
+from keepstep.core.actions import Announce, CheckSpare, Lend, Prepare, Release, SetProtected, StandBy
 from keepstep.core.events import Complained
+from keepstep.core.observing import UNWOUND_EXIT_CODE
+from keepstep.core.replica_events import KeepPerRank
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker import WorkerMachine, WorkerPhase
 from keepstep.core.worker_events import (
@@ -33,12 +35,14 @@ from keepstep.core.worker_events import (
     WorkerAction,
     WorkerEvent,
 )
+from keepstep.errors import UsageError
 from keepstep.trainer import buckets
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.adapters.shard import shard_identity
 from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.blame import in_brief
-from keepstep.trainer.checks import Checks
+from keepstep.trainer.checks import LAST_REJECTED_STEP, Checks
+from keepstep.trainer.error_origin import caller_location
 from keepstep.trainer.faults import Faults, read_check_faults
 from keepstep.trainer.gloo import GlooFabric
 from keepstep.trainer.groups import Groups, Place
@@ -49,6 +53,7 @@ from keepstep.trainer.link import Identity, Link
 from keepstep.trainer.node_gate import NodeGate
 from keepstep.trainer.peer import Directory
 from keepstep.trainer.spare_check import SpareCheck
+from keepstep.trainer.step_hooks import inside_optimizer_step
 from keepstep.trainer.store import AgentStore
 from keepstep.wire.messages import DumpStacks, Fenced
 from keepstep.wire.page import Page, Phase
@@ -57,6 +62,7 @@ from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
     from keepstep.trainer.ends import Ends
+    from keepstep.trainer.unmanaged import UnmanagedUpdates
 
 EXIT_FENCED = 73
 EXIT_ORPHANED = 74
@@ -64,6 +70,11 @@ EXIT_STRANDED = 76
 STRANDED_TIMEOUT_S = 600.0
 COMPLAINT_REPEAT_S = 5.0
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
+
+IN_OPTIMIZER = (
+    "{name} during optimizer.step() (in the optimizer or a step hook), after the step was committed: a failure there "
+    "could not be repaired exactly. For protection, communicate before optimizer.step()."
+)
 
 
 def _make_ring(identity: Identity) -> Ring | None:
@@ -98,6 +109,7 @@ class Session:
         self.rehearsing = False
         self.device_type = "cpu"
         self.ends: Ends | None = None
+        self.unmanaged: UnmanagedUpdates | None = None
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
         self.node_gate: NodeGate | None = None  # where all ranks share this node
@@ -123,8 +135,13 @@ class Session:
         self.groups.ring = _make_ring(identity)
         self.groups.observing = self.link.welcome.mode == "observe"
         self.checks = Checks(identity.worker, self.link.send, self.say)
+        self.checks.on_disabled = self._stop_masking_failures
+        self.groups.on_unsupported = self.unsupported
+        self.groups.on_misplaced = self._on_misplaced_collective
+        self.job_protected = True  # as the controller last reported
         self.faults = Faults.from_environment(self)
         self.spare_check = SpareCheck(self, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
+        self.diverged: deque[str] = deque()  # names that the controller found to differ between ranks
         self.resumption_due = False
         self.rewind_due = False  # the step that the script has left is void: it is served again
         self.final_step = 0
@@ -189,6 +206,38 @@ class Session:
         sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
         sys.stderr.flush()
 
+    # ---- unsupported scripts --------------------------------------------------------------------
+
+    def unsupported(self, reason: str) -> None:
+        """Turn protection off because of what the script is doing.
+
+        Raises:
+            UsageError: Instead, in a spare or in the first steps.
+        """
+        if self.checks.disabled:
+            return
+        if not self.live or self.machine.step_count <= LAST_REJECTED_STEP:
+            raise UsageError(reason)
+        self.disable_protection(reason)
+
+    def disable_protection(self, reason: str) -> None:
+        """Turn protection off for the rest of the job, naming the script's current line."""
+        self.checks.disable(f"{caller_location()}: {reason}", self.machine.step_count)
+
+    def _on_misplaced_collective(self, name: str, reason: str) -> None:
+        if not self.checks.disabled and inside_optimizer_step():
+            self.disable_protection(IN_OPTIMIZER.format(name=name))  # often a library's: never rejected
+        else:
+            self.unsupported(reason)
+
+    def _stop_masking_failures(self) -> None:
+        """No step will be retried, so a failed collective must raise instead of returning placeholder values."""
+        self.groups.observing = True
+
+    def _is_recovering(self) -> bool:
+        generation = self.machine.next_generation or self.machine.generation
+        return generation is not None and not generation.planned
+
     # ---- the machine ----------------------------------------------------------------------------
 
     def tell(self, event: WorkerEvent) -> list[WorkerAction]:
@@ -208,6 +257,9 @@ class Session:
                 pass  # the gate reads this from the answer, too
             case Publish(step=step):
                 self.page.published = step
+            case CutGroups() | Connect() if self.checks.disabled and self._is_recovering():
+                # The controller started this recovery before it learned that protection is off.
+                self.leave("protection is off: this rank cannot recover", status=UNWOUND_EXIT_CODE)
             case CutGroups():
                 self.cut(f"generation {self._newest_number()} was announced")
             case Complain(generation=generation, reason=reason):
@@ -284,6 +336,10 @@ class Session:
                 self.directory.note(message)
                 self.keeper.turn(self.directory.keeper)
                 self._hear_ahead(generation) if ahead else self._hear(generation)
+            case SetProtected(protected=protected):
+                self.job_protected = protected
+            case KeepPerRank(names=names):
+                self.diverged.extend(names)
             case DumpStacks():
                 if self.ends is not None:
                     self.ends.dump_stacks()
