@@ -26,12 +26,15 @@ class Persist:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartWorker:
-    """Start a new process on a slot. Every worker starts as a spare; a generation gives it a rank."""
+    """Start a process on a slot. `rank`: exported to it from its start; None for a spare."""
 
     worker: int
     node: str
     slot: int
     reason: str
+    rank: int | None = None
+    master_addr: str = ""
+    restart_count: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,6 +197,7 @@ class KillWorker:
     worker: int
     reason: str
     grace_s: float = 0.0
+    signal: str = "SIGTERM"  # sent at the start of the grace period
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

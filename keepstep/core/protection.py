@@ -35,6 +35,8 @@ def protection(state: JobState) -> Protection:
     """What `status` says of the newest generation."""
     if state.config.observe:
         return Protection(on=False, reason="mode observe: failures are watched, nothing is done")
+    if state.members.launch.ranks and not state.members.launch.init_called and not state.generations:
+        return Protection(on=False, reason="the script has not called keepstep.init()")
     if state.twins_differ:
         return Protection(on=False, reason=state.twins_differ)
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):

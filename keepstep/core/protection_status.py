@@ -6,6 +6,7 @@ from collections import Counter
 
 from keepstep.core.actions import SetProtected
 from keepstep.core.job_state import JobState
+from keepstep.core.restarts import may_start_worker
 
 
 def publish_protection(state: JobState) -> None:
@@ -39,8 +40,4 @@ def _every_shard_has_replica(state: JobState) -> bool:
 
 def _can_get_replacement(state: JobState) -> bool:
     config = state.config
-    return (
-        config.spares > 0
-        or state.restarts.counted < config.max_restarts
-        or state.members.useful_count() > config.world_size
-    )
+    return config.spares > 0 or may_start_worker(state) or state.members.useful_count() > config.world_size

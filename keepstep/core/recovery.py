@@ -27,7 +27,7 @@ from keepstep.core.protection import (
     never_protected,
     unprotected,
 )
-from keepstep.core.protection_status import publish_protection
+from keepstep.core.restarts import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.spare_checks import check_marks, pursue_checks
 from keepstep.core.telling import tell_changes
 from keepstep.core.types import Generation
@@ -43,7 +43,6 @@ def pursue(state: JobState, now_s: float) -> None:
         return
     _pursue(state, now_s)
     tell_changes(state, now_s)
-    publish_protection(state)
 
 
 def _pursue(state: JobState, now_s: float) -> None:
@@ -205,20 +204,20 @@ def _want_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: f
     wanted = missing - len(state.members.starting())
     use_barred_slots(state, wanted, f"for {ranks}")
     restarts, most = state.restarts, state.config.max_restarts
-    restarts.forget(state.published, now_s)
+    renew_budget(state, now_s)
     free = sorted(state.free_slots(), key=state.fill.borrowed.__contains__)  # nobody is evicted in vain
     for node, slot in free[: max(0, wanted)]:
-        if restarts.counted >= most:
+        if not may_start_worker(state):
             break
         if state.start_failures >= state.config.start_failure_limit:
             break
-        restarts.note(state.published, now_s)
+        count_worker_start(state, now_s)
         reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
         state.start_worker(node, slot, f"no spare for {ranks} (restart {restarts.counted} of {most})")
     starting = [worker.number for worker in state.members.starting()]
     if len(starting) >= missing:
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
-    elif restarts.counted >= most:
+    elif not may_start_worker(state):
         what = f"a spare for {ranks}: no slot's worker may be started again (max restarts {most})"
     elif state.start_failures >= state.config.start_failure_limit:
         what = f"a spare for {ranks}: the last {state.start_failures} workers died while starting"

@@ -30,7 +30,7 @@ from keepstep.trainer.journal import Journal
 from keepstep.trainer.link import Identity
 from keepstep.trainer.loop import Loop
 from keepstep.trainer.promotion import Promotion, fetch_journal, tell_journal
-from keepstep.trainer.rank_environment import set_rank_environment
+from keepstep.trainer.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.record import check_per_rank
 from keepstep.trainer.recovery import connect_group, meet, open_fabric
 from keepstep.trainer.reports import Reports
@@ -38,6 +38,7 @@ from keepstep.trainer.session import Session
 from keepstep.trainer.step import Step
 from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.trainer.unnamed import notice_schedulers
+from keepstep.trainer.unregistered.watch import watch_unregistered
 from keepstep.wire.page import Phase
 
 SPAWNED = (
@@ -93,6 +94,7 @@ def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:
     session = Session(Identity.from_environment())
+    enter_init(session)
     keep_belongings(os.path.dirname(session.identity.socket_path), session.identity.page_path)
     notice_schedulers()
     torch._dynamo.trace_rules.add(
@@ -125,7 +127,7 @@ def _init_protected(
         session.rehearsing = True
         groups.settle(solo=True)
         groups.journal = fetch_journal(session, rank)
-    set_rank_environment(rank)
+    set_rank_environment(rank, provisional=generation is None)
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
     if not session.rehearsing:
         session.tell(Connected(generation=session.generation_number))
@@ -271,6 +273,7 @@ class Run:
         return work
 
     def _promoted(self) -> None:
+        set_rank_environment(self.rank)
         for work in self._on_promote:
             work(self.rank)
 
@@ -316,7 +319,7 @@ class Run:
         if not session.rehearsing:
             session.end_setup()
         session.groups.close_loop = self._close_loop
-        return self._walk(session, self._loop, unprotected)
+        return watch_unregistered(self._walk(session, self._loop, unprotected), session, loader)
 
     def _walk(
         self, session: Session, loop: Loop, unprotected: Callable[[str], Iterator[Any]]

@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import faulthandler
 import os
-import signal
 import sys
 import traceback
 from types import TracebackType
@@ -22,6 +21,7 @@ from keepstep.trainer.error_origin import script_location as own_line
 from keepstep.trainer.exit_status import leave_status
 from keepstep.trainer.groups import Place
 from keepstep.trainer.session import Released
+from keepstep.wire.signals import STACKS_SIGNAL
 
 if TYPE_CHECKING:
     from keepstep.trainer.session import Session
@@ -42,7 +42,7 @@ def _register_stacks() -> TextIO | None:
     if not path:
         return None
     file = open(path, "w", encoding="utf-8")  # noqa: SIM115 - faulthandler writes to it until the end
-    faulthandler.register(signal.SIGUSR2, file=file, all_threads=True)
+    faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)
     return file
 
 
