@@ -254,13 +254,17 @@ class JobState:
 
     def twins_of(self, rank: int) -> list[int]:
         """Ranks that hold the same bytes, as far as shards are known."""
+        shard = self.shards.get(rank)
+        return [] if shard is None else [one for one in self.ranks_with_shard(shard) if one != rank]
+
+    def ranks_with_shard(self, shard: str) -> list[int]:
+        """The replica set of a known shard."""
         if self._twins[0] != len(self.shards):
             groups: dict[str, list[int]] = {}
             for one, identity in sorted(self.shards.items()):
                 groups.setdefault(identity, []).append(one)
             self._twins = (len(self.shards), groups)
-        shard = self.shards.get(rank)
-        return [] if shard is None else [one for one in self._twins[1][shard] if one != rank]
+        return self._twins[1][shard]
 
     def name(self, worker: int) -> str:
         """How the human reads of a worker: "rank 2: worker 7" or "spare worker 9"."""

@@ -118,6 +118,11 @@ class WorkerMachine(PlannedSwitch):
         """The lineage once the gradients of the step under way are applied, in this generation."""
         return self._look_ahead()[1]
 
+    @property
+    def sources(self) -> tuple[int, ...]:
+        """The members that hold this worker's shard at the verdict's target step."""
+        return () if self.verdict is None else sources_for(self._votes, self.verdict.courses, self.worker)
+
     def _look_ahead(self) -> tuple[Attempt, Lineage]:
         """The next attempt and the lineage after it: asked for several times a step, worked out once."""
         generation, lineage, ahead = self.generation, self.lineage, self._ahead

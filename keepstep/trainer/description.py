@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.trainer.adapters import shard
-from keepstep.trainer.adapters.fingerprint import combined
-from keepstep.trainer.adapters.manifest import VALUES, Manifest
+from keepstep.trainer.adapters.manifest import Manifest
 from keepstep.trainer.promotion import tell_journal
 from keepstep.trainer.record import Recorder
 from keepstep.wire.page import Phase
@@ -35,7 +34,9 @@ def describe_state(session: Session, recorder: Recorder) -> None:
     assert session.rank is not None
     tell_journal(session, whole=True)
     protected, step = session.protected, session.machine.step_count
-    manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes)
+    split = session.machine.shard != shard.shard_identity(protected.parameters())
+    replica_set = session.machine.shard if split else ""
+    manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
     if step == FINGERPRINT_STEP:
         parts = manifest.digests()
         session.link.send(
@@ -44,7 +45,7 @@ def describe_state(session: Session, recorder: Recorder) -> None:
                 rank=session.rank,
                 step=step,
                 shard=session.machine.shard,
-                digest=combined({part: digest for part, digest in parts.items() if part != VALUES}),
+                digest=manifest.trained_digest(),
                 parts=parts,
             )
         )

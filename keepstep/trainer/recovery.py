@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.core.events import Resumed, StateReceived, VerdictReached
+from keepstep.core.replica_events import RecoveryInexact
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker_events import (
     ApplyUpdate,
@@ -37,6 +38,7 @@ from keepstep.trainer.adapters import resets
 from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.gloo import GlooFabric
 from keepstep.trainer.node_gate import NodeGate
+from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.store import AgentStore
@@ -137,6 +139,15 @@ def connect_group(session: Session, group: Any) -> None:
         session.fabric.watch()
 
 
+def report_inexact(session: Session, reason: str) -> None:
+    """Withhold the bit-exact label from the open incident, if there is a reason."""
+    generation = session.machine.generation
+    if reason and generation is not None and not generation.fresh:
+        session.link.send(
+            RecoveryInexact(worker=session.worker, generation=generation.number, reason=reason[:2000])
+        )
+
+
 def tell_resumed(session: Session, reports: Reports) -> None:
     """The first committed step of a generation: told to the controller, and stamped in the reports."""
     assert session.rank is not None
@@ -146,6 +157,7 @@ def tell_resumed(session: Session, reports: Reports) -> None:
         "generation": session.generation_number,
     }
     reports.write(session.rank, line)
+    report_inexact(session, session.protected.take_inexact())
     session.link.send(
         Resumed(worker=session.worker, generation=session.generation_number, step=session.machine.step_count)
     )
@@ -159,7 +171,9 @@ class Recovery:
         session: Session,
         receive: Callable[[ReceiveState], Copied],
         serve: Callable[[ServeState], None],
+        replicas: ReplicaChecker | None = None,
     ) -> None:
+        self._replicas = replicas
         self._session = session
         self._receive = receive
         self._serve = serve
@@ -234,7 +248,11 @@ class Recovery:
         open_fabric(session, generation)
         assert session.store is not None
         buckets.tell_layouts(session.store)
+        if self._replicas is not None:
+            self._replicas.before_rendezvous(session.store)
         meet(session, generation)
+        if self._replicas is not None:
+            self._replicas.after_rendezvous(session.store)
         buckets.adopt_layouts(session.store)
         if session.worker in generation.ranks:  # a donor only lends its state
             for group in session.groups:
@@ -276,6 +294,7 @@ class Recovery:
                 recomputed=0 if generation.planned and not self.in_step else None,
             )
         )
+        report_inexact(session, "; ".join(session.protected.inexact_reasons()))
 
     def _copy(self, generation: Generation, action: ReceiveState) -> None:
         session = self._session
@@ -290,5 +309,6 @@ class Recovery:
                 bit_exact=copied.bit_exact,
             )
         )
+        report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:
             session.say("no record of this rank was found: the continuation is not bit for bit")

@@ -19,6 +19,7 @@ from keepstep.trainer.adapters.gradients import fit_gradients, gradients_of
 from keepstep.trainer.offers import manifest_of
 from keepstep.trainer.record import Recorder
 from keepstep.trainer.recovery import Copied
+from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.transfer import Manifest, Received, StateServer, fetch_manifest, receive
 from keepstep.transfer.staging import Landing
 from keepstep.wire.tls import TlsFiles
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 OFFER_TIMEOUT_S = 120.0
 COPY_TIMEOUT_S = 3600.0
+MAX_SOURCES = 8  # enough for a majority and to fill the target's link
 
 
 class StateExchange:
@@ -37,6 +39,7 @@ class StateExchange:
     def __init__(self, session: Session, recorder: Recorder) -> None:
         self._session = session
         self._recorder = recorder
+        self.replicas = ReplicaChecker(session, recorder)
         self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
         self._server: StateServer | None = None
         self._offered: str | None = None
@@ -49,6 +52,10 @@ class StateExchange:
         lineage = action.verdict.lineage
         if lineage is None or session.store is None:
             raise ProtectionError("asked to serve state without a target")
+        with session.lock:
+            sources = session.machine.sources[:MAX_SOURCES]
+        if session.worker not in sources:
+            return
         if self._server is None:
             tls = None if self._tls is None else self._tls.server()
             self._server = StateServer(
@@ -57,13 +64,18 @@ class StateExchange:
                 tls=tls,
                 on_chunk=session.faults.as_source,
             )
-        session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
+        try:
+            session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
+            checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
+        except ProtectionError as error:
+            session.groups.poison(f"offering state: {error}")
+            return
         manifest, buffers = manifest_of(
             session,
             cursor,
             closed_gates,
             tensors=self._standing(),
-            extra={"gradients": self._recorder.gradients.matter},
+            extra={"gradients": self._recorder.gradients.matter, "replica": checked},
             lineage=lineage.digest,
         )
         key = f"{session.generation_number}/{lineage.digest}"
@@ -74,7 +86,9 @@ class StateExchange:
     def _standing(self) -> dict[str, torch.Tensor]:
         """The state's tensors; copies of those that this worker's next step may change while they are read."""
         protected, recorder = self._session.protected, self._recorder
-        tensors = protected.tensors()
+        tensors = {
+            name: one for name, one in protected.tensors().items() if name not in self.replicas.excluded
+        }
         buffers = tensors.keys() & protected.buffers().keys()
         moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
         if recorder.gradients.matter:
@@ -107,12 +121,15 @@ class StateExchange:
         started_s = time.monotonic()
         key = f"{session.generation_number}/{lineage.digest}"
         token = session.identity.token
+        own = session.protected.tensors()  # while the sources still describe theirs
+        sources = self.replicas.choose_sources(
+            store, action.sources[:MAX_SOURCES], lineage.step, OFFER_TIMEOUT_S
+        )
         addresses = {
-            worker: store.get_within(f"serve/{worker}", OFFER_TIMEOUT_S).decode() for worker in action.sources
+            worker: store.get_within(f"serve/{worker}", OFFER_TIMEOUT_S).decode() for worker in sources
         }
         if not addresses:
             raise ProtectionError("the verdict names no source")
-        own = session.protected.tensors()  # while the sources still describe theirs
         first = next(iter(addresses.values()))
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, OFFER_TIMEOUT_S, tls=tls, cancelled=session.copying)
@@ -130,16 +147,20 @@ class StateExchange:
         session = self._session
         shared = values.from_bytes(manifest.values)
         loop.recorder.forget()
+        for name in self.replicas.excluded - session.protected.others.keys():
+            shared["values"]["others"].pop(name, None)  # registered on the source only
         take_values(session, loop.recorder, shared)
         rank = session.rank
         assert rank is not None
         answer = session.link.fetch("record", rank, lineage=lineage)
         if answer.data is None:
             session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
+            session.protected.mark_inexact("its per-rank state was lost", once=True)
             loop.stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
         record = loop.recorder.load(answer.data)
+        self.replicas.after_copy(manifest.step, record.get("annex", b""), shared["replica"])
         loop.stand_at(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True

@@ -115,6 +115,7 @@ class Fetched:
     request: int
     data: bytes | None
     detail: str = ""
+    holder: str = ""  # peer address of the agent that has the record, and so its chunks
 
 
 # ---- a generation's store, spoken on a worker's second connection ---------------------------------

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from keepstep.core.replicas import PER_RANK
+from keepstep.core.replicas import BUFFERS, OPTIMIZER, PARAMETERS, PER_RANK, VALUES
 from keepstep.core.types import StatePart
 from keepstep.trainer import values
 from keepstep.trainer.adapters.fingerprint import combined, digest, digests
@@ -21,7 +21,6 @@ from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.adapters.shard import held
 from keepstep.trainer.adapters.tensors import in_memory_order, local_part
 
-PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
 REST = "random state and place in the data"
 MOST_NAMES = 24
 SAMPLED_BYTES = 64 << 10
@@ -30,8 +29,11 @@ SAMPLED_BYTES = 64 << 10
 class Manifest:
     """The state of this rank at one moment, sorted by part. `own_buffers`: those that differ per rank."""
 
-    def __init__(self, protected: Protected, own_buffers: Collection[str], record_bytes: int = 0) -> None:
-        """`record_bytes`: size of this rank's record."""
+    def __init__(
+        self, protected: Protected, own_buffers: Collection[str], record_bytes: int = 0, replica_set: str = ""
+    ) -> None:
+        """`record_bytes`: size of this rank's record. `replica_set`: tells apart sets of the same structure."""
+        self._replica_set = replica_set
         self._protected = protected
         self._record_bytes = record_bytes
         buffers = protected.buffers()
@@ -40,7 +42,9 @@ class Manifest:
         self._own = {name: tensor for name, tensor in buffers.items() if name in own}
         self._parts: dict[str, dict[str, Tensor]] = {}
         for name, tensor in protected.whole_tensors().items():
-            if local_part(tensor).data_ptr() in owned and tensor.numel():
+            if name in protected.diverged.names or (
+                local_part(tensor).data_ptr() in owned and tensor.numel()
+            ):
                 continue
             self._parts.setdefault(self._part_of(name, buffers), {})[name] = tensor
 
@@ -73,7 +77,7 @@ class Manifest:
     def _part(
         self, part: str, told: Mapping[str, str], tensors: Mapping[str, Tensor], more: Mapping[str, int] = {}
     ) -> StatePart:
-        hasher = hashlib.blake2b(digest_size=16)
+        hasher = hashlib.blake2b(b"" if part == PER_RANK else self._replica_set.encode(), digest_size=16)
         for name in sorted(told):
             hasher.update(f"{name} {told[name]}\n".encode())
         sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(more)
@@ -107,7 +111,18 @@ class Manifest:
 
     def _packed_values(self) -> bytes:
         shared: dict[str, Any] = self._protected.values()
+        for name in self._protected.diverged.known:
+            shared["others"].pop(name, None)
+            shared["groups"].pop(name.removesuffix(".param_groups"), None)
         return values.to_comparable(shared) if any(shared.values()) else b""
+
+    def trained_digest(self) -> str:
+        """A digest of the trained parameters that replicas share, long tensors by their ends."""
+        sampled: dict[str, str] = {}
+        for name, tensor in self._protected.parameters().items():
+            if name not in self._protected.diverged.names:
+                sampled |= digests(_ends(name, in_memory_order(local_part(tensor))))
+        return combined(sampled)
 
     def digests(self) -> dict[str, str]:
         """A digest of each part that twins share, long tensors by their ends."""

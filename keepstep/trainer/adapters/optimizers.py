@@ -75,6 +75,20 @@ def load_group(group: dict[str, Any], saved: Mapping[str, Any]) -> None:
             group[key] = copied(value)
 
 
+class ParamGroups:
+    """An optimizer's hyperparameters as an object with a state dict."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+
+    def state_dict(self) -> dict[int, dict[str, Any]]:
+        return dict(enumerate(group_values(self._optimizer)))
+
+    def load_state_dict(self, state: Mapping[int, Mapping[str, Any]]) -> None:
+        for index, saved in state.items():
+            load_group(self._optimizer.param_groups[index], saved)
+
+
 def new_state(
     group: Mapping[str, Any], parameter: Tensor, key: str, dtype: str, shape: tuple[int, ...]
 ) -> Tensor:

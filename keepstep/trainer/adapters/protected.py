@@ -18,9 +18,10 @@ from keepstep.errors import UsageError
 from keepstep.trainer.adapters import refusals, stateful
 from keepstep.trainer.adapters.buffers import Buffers
 from keepstep.trainer.adapters.containers import copied
+from keepstep.trainer.adapters.diverged import DIVERGED, Diverged
 from keepstep.trainer.adapters.fitting import Shape, fit_state, fits, refuse_other_shapes
 from keepstep.trainer.adapters.modes import Modes, extra_states
-from keepstep.trainer.adapters.optimizers import group_values, load_group, parts
+from keepstep.trainer.adapters.optimizers import ParamGroups, group_values, load_group, parts
 from keepstep.trainer.adapters.parameter_names import ParameterNames
 from keepstep.trainer.adapters.tensors import (
     in_memory_order,
@@ -41,6 +42,7 @@ class Protected:
         self.optimizers: dict[str, Optimizer] = {}
         self.others: dict[str, Any] = {}  # replicated: the same on every rank
         self.per_rank: dict[str, Any] = {}  # one copy: belongs into this rank's record
+        self.diverged = Diverged(self)
         self._inexact: dict[str, bool] = {}  # reason -> whether it applies to one recovery only
         self._names = ParameterNames()
         self._shards: dict[str, Tensor] = {}  # in their place a module may show what it has gathered
@@ -83,11 +85,12 @@ class Protected:
 
     def add_per_rank(self, /, **objects: Any) -> None:
         """Protect objects that only this rank holds. Raises UsageError, by name."""
-        for name, value in objects.items():
-            self._refuse_taken(name)
-            refusals.refuse_without_twin(name, value)
-            stateful.refuse_stateless(name, value)
-            self.per_rank[name] = value
+        for given, whole in objects.items():
+            for name, value in stateful.members(given, whole).items():
+                self._refuse_taken(name)
+                refusals.refuse_without_twin(name, value)
+                stateful.refuse_stateless(name, value)
+                self.per_rank[name] = value
 
     def _refuse_taken(self, name: str) -> None:
         for known in (self.modules, self.optimizers, self.others, self.per_rank):
@@ -114,7 +117,7 @@ class Protected:
         for name, value in self.others.items():
             stateful.refuse_unpackable(name, stateful.take(value))
         for name, value in self.per_rank.items():
-            stateful.refuse_unpackable(name, stateful.take(value))
+            stateful.refuse_unpackable(name, stateful.take(value), per_rank=True)
         for name, optimizer in self.optimizers.items():
             stateful.refuse_unpackable(f"param_groups of {name}", group_values(optimizer))
 
@@ -129,10 +132,14 @@ class Protected:
         """
         self._inexact[reason] = once
 
+    def inexact_reasons(self, *, lasting: bool = False) -> list[str]:
+        """Why the recovery in progress may be inexact; with `lasting`, only what applies to later ones too."""
+        return [reason for reason, once in self._inexact.items() if not (once and lasting)]
+
     def take_inexact(self) -> str:
-        """Return why the recovery in progress may be inexact, or an empty string."""
+        """End the recovery in progress. Returns why it may be inexact, or an empty string."""
         reasons = "; ".join(self._inexact)
-        self._inexact = {reason: once for reason, once in self._inexact.items() if not once}
+        self._inexact = dict.fromkeys(self.inexact_reasons(lasting=True), False)
         return reasons
 
     # ---- tensors --------------------------------------------------------------------------------
@@ -262,6 +269,16 @@ class Protected:
         found = {"groups": groups, "others": others}
         return {**found, "state": self._plain_optimizer_state()} if state else found
 
+    def objects(self) -> dict[str, Any]:
+        """The live objects behind `values()`, by name, for `stateful.take` and `stateful.give`."""
+        found: dict[str, Any] = {
+            f"{name}.param_groups": ParamGroups(one) for name, one in self.optimizers.items()
+        }
+        for name, value in self.others.items():
+            if not isinstance(value, Tensor) or stateful.is_counter(value):
+                found[name] = value
+        return found
+
     def _plain_optimizer_state(self) -> dict[str, dict[str, Any]]:
         kinds: set[type] = set()
         for optimizer in self.optimizers.values():
@@ -320,8 +337,15 @@ class Protected:
 
     def load_per_rank_values(self, values: Mapping[str, Any]) -> None:
         """Put back what `per_rank_values()` returned."""
+        if DIVERGED in values:
+            self.per_rank[DIVERGED] = self.diverged
         for name, state in values.items():
-            stateful.give(self._named(self.per_rank, name, "per-rank object"), state)
+            if name not in self.per_rank:
+                raise UsageError(
+                    f"The lost rank registered per_rank={name!r}, but its replacement did not. With "
+                    "init(symmetric=True), register the same names on every rank."
+                )
+            stateful.give(self.per_rank[name], state)
 
     # ---- changes before the gate ----------------------------------------------------------------
 

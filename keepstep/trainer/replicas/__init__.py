@@ -1,0 +1,1 @@
+"""Verifies that ranks which serve as replicas of each other hold equal state."""

@@ -1,0 +1,211 @@
+"""A per-step snapshot of replicated state that neither DDP nor FSDP keeps equal, stored in the rank's record.
+
+A periodic comparison cannot cover the last steps of a rank that has died. With this snapshot its replacement
+restores small state that differed from the replica's, and detects larger state that did.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
+
+from keepstep.trainer import values
+from keepstep.trainer.adapters import stateful
+from keepstep.trainer.adapters.protected import Protected
+from keepstep.trainer.adapters.tensors import in_memory_order, local_part
+from keepstep.trainer.replicas.checksums import as_bytes
+from keepstep.trainer.replicas.inventory import Inventory
+
+MAX_OBJECT_BYTES = 16 << 10
+MAX_WHOLE_BYTES = 64 << 10  # of all untrained tensors together; beyond that they are sampled
+MAX_SAMPLES = 128
+SAMPLE_BYTES = 64
+
+
+class Samples:
+    """The bytes of tensors outside DDP and FSDP: all of the smallest ones, and a slice of the others."""
+
+    def __init__(self, protected: Protected, inventory: Inventory) -> None:
+        self._protected = protected
+        sizes = {name: local_part(tensor).nbytes for name, tensor in inventory.unwrapped.items()}
+        self.whole: set[str] = set()
+        room = MAX_WHOLE_BYTES
+        for name in sorted(sizes, key=sizes.__getitem__)[:MAX_SAMPLES]:
+            if name not in inventory.trained and (room := room - sizes[name]) >= 0:
+                self.whole.add(name)
+        rest = [name for name in sizes if name not in self.whole]
+        names = [*sorted(self.whole), *rest[:: len(rest) // MAX_SAMPLES + 1]]
+        self._tensors = {name: inventory.unwrapped[name] for name in names}
+        self._buffers = self._tensors.keys() & protected.buffers().keys()
+        self._addresses: list[int] = []
+        self._views: dict[torch.device, dict[str, Tensor]] = {}
+        self._index = b""
+
+    def take(self) -> list[bytes]:
+        """Return an index and the sampled bytes, with one device-to-host copy per device. Empty if there are none."""
+        if not self._tensors:
+            return []
+        if self._buffers:  # a module can rebind its buffers
+            self._tensors.update(one for one in self._protected.buffers().items() if one[0] in self._buffers)
+        addresses = [getattr(one, "_local_tensor", one).data_ptr() for one in self._tensors.values()]
+        moved, self._addresses = addresses != self._addresses, addresses
+        if moved or not self._views:
+            self._make_views()
+        data = b"".join(_to_host(list(views.values())) for views in self._views.values())
+        if moved:
+            self._views = {}  # they would keep memory alive that the script frees or offloads
+        return [self._index, data]
+
+    def _make_views(self) -> None:
+        self._views = {}
+        for name, tensor in self._tensors.items():
+            part = in_memory_order(local_part(tensor))
+            if not part.is_contiguous() or not 0 < part.nbytes <= part.untyped_storage().nbytes():
+                self.whole.discard(name)
+                continue
+            view = as_bytes(part.data)
+            if name not in self.whole or part.nbytes > MAX_WHOLE_BYTES:
+                self.whole.discard(name)
+                view = view[max(0, part.nbytes // 2 - SAMPLE_BYTES) :][:SAMPLE_BYTES]
+            self._views.setdefault(view.device, {})[name] = view
+        sizes = {name: view.numel() for views in self._views.values() for name, view in views.items()}
+        self._index = json.dumps(sizes).encode()
+
+    @staticmethod
+    def split(taken: list[bytes]) -> dict[str, bytes]:
+        """Split what `take` returned by tensor name."""
+        found, start = {}, 0
+        for name, size in json.loads(taken[0]).items() if taken else ():
+            found[name] = taken[1][start : start + size]
+            start += size
+        return found
+
+    def restore(self, name: str, data: bytes) -> bool:
+        """Overwrite a tensor, after `take`. Returns False if `data` is only a slice of it."""
+        if not self._views:
+            self._make_views()
+        for views in self._views.values():
+            if name in self.whole and name in views and views[name].numel() == len(data):
+                views[name].copy_(torch.frombuffer(bytearray(data), dtype=torch.uint8))
+                return True
+        return False
+
+
+def _to_host(views: list[Tensor]) -> bytearray:
+    joined = torch.cat(views)
+    data = bytearray(joined.numel())
+    torch.frombuffer(data, dtype=torch.uint8).copy_(joined)
+    return data
+
+
+class Annex:
+    """Takes the snapshots of one rank and applies one to its replacement."""
+
+    def __init__(self, protected: Protected, inventory: Inventory) -> None:
+        self._protected = protected
+        self._objects = protected.objects()
+        self._samples = Samples(protected, inventory)
+        # A schedule or loss scale that differs makes the weights differ, so those need no check at every step.
+        self._tracked = {
+            name: owner
+            for name, owner in self._objects.items()
+            if name in protected.others and not isinstance(owner, LRScheduler | torch.amp.GradScaler)
+        }
+        self._too_large: set[str] = set()
+        self._late: set[str] = set()  # objects that have changed between an update and the next step
+        self._at_barrier: dict[str, bytes] = {}
+        self._sampled: list[bytes] = []
+
+    def track(self, name: str) -> bool:
+        """Include an object in the snapshots. Returns False for a tensor or an object that is too large."""
+        if name in self._objects and name not in self._too_large and name not in self._tracked:
+            self._tracked[name] = self._objects[name]
+            self._pack_objects()
+        return name in self._tracked
+
+    def at_boundary(self) -> bytes:
+        """Take the snapshot between two steps."""
+        objects, self._sampled = self._pack_objects(), self._samples.take()
+        self._late.update(name for name, data in objects.items() if self._at_barrier.get(name, data) != data)
+        self._at_barrier = {}
+        return self._encode(objects, barrier=False)
+
+    def at_barrier(self) -> bytes:
+        """Take the snapshot before the update. Tensors have not changed since the step began."""
+        self._at_barrier = self._pack_objects()
+        return self._encode(self._at_barrier, barrier=True)
+
+    def _pack_objects(self) -> dict[str, bytes]:
+        packed = {name: values.to_bytes(stateful.take(owner)) for name, owner in self._tracked.items()}
+        for name in [name for name, data in packed.items() if len(data) > MAX_OBJECT_BYTES]:
+            self._too_large.add(name)
+            del packed[name], self._tracked[name]
+        return packed
+
+    def _encode(self, objects: dict[str, bytes], *, barrier: bool) -> bytes:
+        reasons = self._protected.inexact_reasons(lasting=True)
+        if not (objects or self._sampled or reasons):
+            return b""
+        return values.to_bytes([barrier, objects, self._sampled, sorted(self._late), reasons])
+
+    def covered(self, own: bytes) -> set[str]:
+        """The names that a snapshot holds completely."""
+        return {*values.from_bytes(own)[1], *self._samples.whole} if own else set()
+
+    def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
+        """Correct state that was copied from a replica with the lost rank's snapshot.
+
+        Args:
+            own: The lost rank's last snapshot.
+            base: The replica's snapshot from before its last update, if it has one.
+            restored: Names that the record has restored already.
+
+        Returns:
+            The names that differed, each with whether it was restored exactly.
+        """
+        if not own:
+            return {}
+        barrier, objects, sampled, late, reasons = values.from_bytes(own)
+        for reason in reasons:
+            self._protected.mark_inexact(reason)
+        self._late.update(late)
+        self._at_barrier = {}
+        base_objects, base_sampled = {}, self._samples.take()
+        if barrier and base:
+            _, base_objects, base_sampled, _, _ = values.from_bytes(base)
+        differed = {}
+        for name in objects.keys() - restored:
+            if name not in self._objects:
+                differed[name] = False
+                continue
+            state, current = values.from_bytes(objects[name]), stateful.take(self._objects[name])
+            before = values.from_bytes(base_objects[name]) if name in base_objects else current
+            if not _equal(state, before):
+                stateful.give(self._objects[name], merge(before, state, current))
+                differed[name] = not (barrier and name in late)
+        theirs = Samples.split(base_sampled)
+        for name, data in Samples.split(sampled).items():
+            if name not in restored and theirs.get(name, data) != data:
+                differed[name] = self._samples.restore(name, data) and not barrier
+        return differed
+
+
+def merge(base: Any, own: Any, current: Any) -> Any:
+    """Three-way merge: take `own` where it differs from the replica's `base`, else the replica's `current`."""
+    if _equal(base, own):
+        return current
+    if not all(isinstance(one, dict) for one in (base, own, current)):
+        return own
+    for key in own.keys() & base.keys() & current.keys():
+        own[key] = merge(base[key], own[key], current[key])
+    own.update({key: value for key, value in current.items() if key not in base and key not in own})
+    return own
+
+
+def _equal(first: Any, second: Any) -> bool:
+    return values.to_comparable(first) == values.to_comparable(second)

@@ -1,0 +1,65 @@
+"""Derive the job's replica sets from the ranks' first checksums, and pass them on to replacements."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+
+from keepstep.core.replica_comparison import ReplicaSet, Table, decode_all, derive_sets, encode
+from keepstep.trainer.store import AgentStore
+
+_SETS = "replicas/sets"
+
+
+class ReplicaSets:
+    """All replica sets that do not simply follow from parameter names, shapes and mesh coordinates."""
+
+    def __init__(self) -> None:
+        self._encoded = b""
+
+    def of(self, rank: int) -> ReplicaSet | None:
+        """The set of `rank`, or None if it has replicas and all ranks of its structure are equal."""
+        for fields in json.loads(self._encoded or b"[]"):
+            if rank in fields[0]:
+                return ReplicaSet(*map(tuple, fields))
+        return None
+
+    @staticmethod
+    def contribute(store: AgentStore, rank: int, shard: str, table: Table) -> None:
+        """Publish this rank's checksums. The next commit barrier makes them visible to all ranks."""
+        store.set(f"replicas/table/{rank}", shard.encode() + b" " + encode(table))
+
+    def derive(self, store: AgentStore, world_size: int, per_rank_bytes: int) -> None:
+        """Learn the sets, one step after `contribute`. The first rank to arrive computes them for all."""
+        if store.add("replicas/arrived", 1) == 1:
+            encoded = b""
+            try:
+                encoded = _derive(store, world_size, per_rank_bytes)
+            finally:
+                store.set(_SETS, encoded)
+        self._encoded = store.get(_SETS)
+
+    def publish(self, store: AgentStore) -> None:
+        """Offer the sets to a new generation, before its members meet."""
+        if self._encoded:
+            store.set(_SETS, self._encoded)
+
+    def adopt(self, store: AgentStore) -> None:
+        """Take the sets from the survivors, after the members have met."""
+        if store.check([_SETS]):
+            self._encoded = store.get(_SETS)
+
+
+def _derive(store: AgentStore, world_size: int, per_rank_bytes: int) -> bytes:
+    shards: dict[bytes, dict[int, bytes]] = {}
+    for rank in range(world_size):
+        shard, _, table = store.get_within(f"replicas/table/{rank}", 0).partition(b" ")
+        shards.setdefault(shard, {})[rank] = table
+    sets: list[ReplicaSet] = []
+    for tables in shards.values():
+        if len(tables) == 1:
+            sets.append(ReplicaSet(tuple(tables)))
+        elif len(set(tables.values())) > 1:
+            sets += derive_sets(decode_all(tables), per_rank_bytes)
+    rows = [dataclasses.astuple(dataclasses.replace(one, split_by=one.split_by[:3])) for one in sets]
+    return json.dumps(rows).encode() if rows else b""
