@@ -16,6 +16,7 @@ from keepstep.agent.announcements import Announcements
 from keepstep.agent.journals import Journals
 from keepstep.agent.peer_call import CALL_FAILURES, call
 from keepstep.agent.records import Found, Records
+from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
 
 DEADLINE_S = 1.0
@@ -44,7 +45,7 @@ class Fetching:
         self._tls = tls
         self._calls = asyncio.Semaphore(MAX_CALLS)
 
-    async def fetch(self, worker: int, fetch: Fetch) -> Fetched:
+    async def fetch(self, worker: int, fetch: Fetch, own_address: str = "") -> Fetched:
         """The answer to `worker`; `detail` tells what a record is and where it lay, or why there is none."""
         if fetch.what == "journal":
             return await self._journal(fetch)
@@ -57,7 +58,9 @@ class Fetching:
                     break
         if search.best is None:
             return Fetched(request=fetch.request, data=None, detail=self._explain(fetch, search))
-        return Fetched(request=fetch.request, data=search.best.data, detail=search.best.describe())
+        best = search.best
+        holder = self._others().get(best.node, own_address) if digests_of(best.data) else ""
+        return Fetched(request=fetch.request, data=best.data, detail=best.describe(), holder=holder)
 
     async def _journal(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE

@@ -8,8 +8,10 @@ It does not outlive the agent's process: an agent that comes back is sent the ne
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from keepstep.agent.chunk_pool import ChunkPool
+from keepstep.wire.chunks import digests_of
 from keepstep.wire.keeping import RecordSent
 
 KEPT_STEPS = 3
@@ -47,6 +49,7 @@ class KeptRecords:
     ) -> None:
         self._limit_bytes = limit_bytes
         self._standing = standing
+        self.chunks = ChunkPool()
         self._ranks: dict[int, dict[int, _Player]] = {}
         self._fresh_since = 0
         self._bytes = 0
@@ -70,9 +73,13 @@ class KeptRecords:
         old = player.steps.get(key, {}).get(record.kind) if player is not None else None
         growth = len(record.payload) - (0 if old is None else len(old.payload))
         known = self._standing(record.rank, worker, record.generation) >= 0
-        if known and self._bytes + growth > self._limit_bytes:
+        complete = True
+        if digests := digests_of(record.payload):
+            record = replace(record, chunks=tuple(filter(None, map(self.chunks.get, digests))))
+            complete = len(record.chunks) == len(digests)
+        if known and (not complete or self._bytes + growth > self._limit_bytes):
             self._drop_where(lambda other: other.newest_step + KEPT_STEPS < record.step)
-        if self._bytes + growth > self._limit_bytes:
+        if not complete or self._bytes + growth > self._limit_bytes:
             return False
         players = self._ranks.setdefault(record.rank, {})
         player = players.setdefault(worker, player or _Player())

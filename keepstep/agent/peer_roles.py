@@ -11,6 +11,7 @@ from keepstep.agent.peer_listener import Send
 from keepstep.agent.store import GenerationStore
 from keepstep.agent.store_session import StoreSession
 from keepstep.errors import WireError
+from keepstep.wire import chunks
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.keeping import RecordSent, pack_ack, unpack_record
 from keepstep.wire.messages import PeerFetch, PeerFetched, PeerJournal, PeerWelcome
@@ -30,18 +31,38 @@ class StoreRole:
 
 
 class KeepRole:
-    """A worker of another node hands over its records, each acknowledged when it is kept."""
+    """A worker of another node hands over its records, each acknowledged when it is kept.
+
+    A replacement downloads the chunks of a large record over the same kind of connection.
+    """
 
     def __init__(
-        self, worker: int, kept: KeptRecords, send: Send, doubt: Callable[[int, RecordSent], str | None]
+        self,
+        worker: int,
+        kept: KeptRecords,
+        send: Send,
+        doubt: Callable[[int, RecordSent], str | None],
+        find_chunk: Callable[[int, bytes], bytes | None] = lambda rank, digest: None,
     ) -> None:
         self._worker = worker
         self._kept = kept
         self._send = send
         self._doubt = doubt
+        self._find_chunk = find_chunk
         self._last = b""
+        self._staged: set[chunks.Chunk] = set()  # held until the record that lists them arrives
 
     def received(self, data: bytes) -> None:
+        if data.startswith(chunks.PUT):
+            if (chunk := self._kept.chunks.add(data[1:])) is not None:
+                self._staged.add(chunk)
+        elif data.startswith(chunks.GET):
+            self._send(self._find_chunk(*chunks.unpack_request(data)) or b"")
+        else:
+            self._keep(data)
+            self._staged.clear()
+
+    def _keep(self, data: bytes) -> None:
         record = unpack_record(data, self._last)
         reason = self._doubt(self._worker, record)
         if reason is not None:
@@ -50,7 +71,7 @@ class KeepRole:
         self._send(pack_ack(record.sequence, self._kept.keep(self._worker, record)))
 
     def closed(self) -> None:
-        pass
+        self._staged.clear()
 
 
 class AgentRole:

@@ -116,7 +116,7 @@ class Peers:
             return
 
         async def work() -> None:
-            answer(await self._fetching.fetch(worker, fetch))
+            answer(await self._fetching.fetch(worker, fetch, self.address))
 
         self._spawn(work())
 
@@ -145,7 +145,7 @@ class Peers:
             case "store":
                 return StoreRole(self._store, send)
             case "keep":
-                return KeepRole(hello.worker, self.kept, send, self._doubt)
+                return KeepRole(hello.worker, self.kept, send, self._doubt, self.records.chunk)
             case "agent":
                 return AgentRole(self._answer, self._take, self.about_controller, self._node, send)
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from keepstep.agent.announcements import Announcements
 from keepstep.agent.kept import KeptRecords
+from keepstep.wire.chunks import Chunk, read_chunk
 from keepstep.wire.messages import PeerFetch, PeerFetched
 from keepstep.wire.page import Page
 
@@ -54,6 +55,17 @@ class Records:
         """The best record that fits the lineage here."""
         fitting = [found for found in self._all(rank) if found[0] == lineage]
         return min((found for _, found in fitting), key=lambda found: found.order, default=None)
+
+    def chunk(self, rank: int, digest: bytes) -> bytes | None:
+        """Return a chunk of one of the rank's large records, if it is on this node."""
+        if (kept := self._kept.chunks.get(digest)) is not None:
+            return kept.data
+        for worker in self._announcements.players(rank):
+            page = self._page_of(worker)
+            data = None if page is None else read_chunk(page.path, digest)
+            if data is not None and Chunk(data).digest == digest:  # a worker may have died while writing it
+                return data
+        return None
 
     def steps(self, rank: int) -> tuple[int, ...]:
         """The steps of all records of a rank that lie here, whatever their lineage."""

@@ -21,7 +21,7 @@ from keepstep.core.events import KeeperMissed, KeeperRegained
 from keepstep.errors import WireError
 from keepstep.trainer.keeper_connection import Connector, drained
 from keepstep.trainer.peer import Own, Route
-from keepstep.wire import framing
+from keepstep.wire import chunks, framing
 from keepstep.wire.keeping import ACK_BYTES, RecordSent, pack_record, unpack_ack
 from keepstep.wire.page import Page
 
@@ -30,6 +30,10 @@ LEAST_SEND_S = 0.05
 SILENCE_LIMIT_S = 5.0
 # While a stretch lasts: how long the gates do not wait at all, growing.
 FIRST_PAUSE_S, LAST_PAUSE_S = 0.5, 8.0
+# Deadlines for one chunk of a large record, and for all of them.
+CHUNK_TIMEOUT_S, UPLOAD_TIMEOUT_S = 2.0, 60.0
+# After a failed or rejected upload, the next one waits this many times its duration.
+UPLOAD_BACKOFF_FACTOR = 10
 
 _ACK_FRAME_BYTES = 4 + ACK_BYTES
 
@@ -80,6 +84,7 @@ class Keeper:
         self._missed = ""  # why, while a stretch lasts
         self._misses = 0
         self._next_wait_s = 0.0
+        self._next_upload_s = 0.0  # applies while uploads fail
 
     @property
     def route(self) -> Route | None:
@@ -88,6 +93,8 @@ class Keeper:
 
     def turn(self, route: Route | None) -> None:
         """Another keeper (or none) from now on. From any thread; it does not wait."""
+        if route != self.route:
+            self._next_upload_s = 0.0
         self._connector.turn(route)
 
     def interrupt(self) -> None:
@@ -153,6 +160,11 @@ class Keeper:
     def _send_now(self, line: _Line, kind: str, step: int, lineage: str, payload: bytes) -> None:
         rank = self._owner.rank
         assert rank is not None
+        digests = chunks.digests_of(payload)
+        if digests and not self._upload(line, digests):
+            line.withheld = True
+            return
+        line.withheld, line.digests = False, digests
         record = RecordSent(
             sequence=line.sequence + 1,
             rank=rank,
@@ -163,6 +175,25 @@ class Keeper:
             payload=payload,
         )
         line.send(record, max(self._limit_s, LEAST_SEND_S))
+
+    def _upload(self, line: _Line, digests: list[bytes]) -> bool:
+        """Send the chunks that the previous record did not list. Return whether the record can follow."""
+        line.read_acks()
+        started_s = time.monotonic()
+        if self._missed and not line.digests and started_s < self._next_upload_s:
+            return False
+        try:
+            for digest in set(digests).difference(line.digests):
+                if time.monotonic() - started_s > UPLOAD_TIMEOUT_S:
+                    raise TimeoutError(f"per-rank state was not uploaded within {UPLOAD_TIMEOUT_S:g} s")
+                data = chunks.read_chunk(self._page.path, digest)
+                if data is None:
+                    return False
+                line.send_chunk(data)
+        finally:
+            retry_s = started_s + UPLOAD_BACKOFF_FACTOR * (time.monotonic() - started_s)
+            self._next_upload_s = max(self._next_upload_s, retry_s)
+        return True
 
     def _guarded(self, line: _Line, work: Callable[[], bool | None]) -> bool | None:
         """A connection that fails is given up and made anew, out of the way."""
@@ -180,15 +211,16 @@ class Keeper:
 
     def _await_ack(self, line: _Line, until_s: float) -> bool:
         line.read_acks()
+        until_s = max(until_s, line.drained_s)
         while line.behind and not self._owner.interrupted and line.wait(until_s):
             pass
         if line.behind and time.monotonic() - line.heard_s > SILENCE_LIMIT_S:
             raise WireError(f"no acknowledgement for {SILENCE_LIMIT_S:.0f} s")
-        return not line.behind and not line.skipped and line.accepted
+        return not line.behind and not line.skipped and not line.withheld and line.accepted
 
     def _judge(self, kept: bool, route: Route, started_s: float) -> None:
         if kept:
-            self._misses, self._next_wait_s = 0, 0.0
+            self._misses, self._next_wait_s, self._next_upload_s = 0, 0.0, 0.0
             if self._missed:
                 self._missed = ""
                 self._owner.say(f"this rank's records are kept by {route.node} again")
@@ -222,6 +254,9 @@ class _Line:
         self.heard_s = time.monotonic()
         self.skipped = False
         self.accepted = True
+        self.withheld = False  # the newest record was not sent, because its chunks were not
+        self.digests: list[bytes] = []  # chunks that the keeper has
+        self.drained_s = 0.0  # deadline for the chunks that are still in socket buffers
         self._socket = sock
         self._last = b""
         self._acked = 0
@@ -244,6 +279,13 @@ class _Line:
         self.sequence, self._last = record.sequence, record.payload
         self._socket.settimeout(timeout_s)
         framing.send_frame(self._socket, data)
+
+    def send_chunk(self, data: bytes) -> None:
+        """Send a chunk of the next record. Raises OSError, like `send`."""
+        self._socket.settimeout(CHUNK_TIMEOUT_S)
+        framing.send_frame(self._socket, chunks.PUT + data)
+        self.heard_s = time.monotonic()
+        self.drained_s = self.heard_s + CHUNK_TIMEOUT_S
 
     def wait(self, until_s: float) -> bool:
         """Wait for an acknowledgement and read it, or for a wake. False at the deadline."""
@@ -270,6 +312,8 @@ class _Line:
             self._received += data
         while len(self._received) >= _ACK_FRAME_BYTES:
             self._acked, self.accepted = unpack_ack(bytes(self._received[4:_ACK_FRAME_BYTES]))
+            if not self.accepted:
+                self.digests = []
             del self._received[:_ACK_FRAME_BYTES]
             self.heard_s = time.monotonic()
 

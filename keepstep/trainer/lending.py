@@ -21,6 +21,7 @@ from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
     from keepstep.trainer.loop import Loop
+    from keepstep.trainer.record import Recorder
     from keepstep.trainer.session import Session
 
 
@@ -51,6 +52,7 @@ class Lender:
         self._patience = 0
         self._held_step: int | None = None  # as its target says
         self._forced = False
+        self._recorder: Recorder | None = None  # set when the switch is decided
         self._offered: set[str] = set()
 
     def begin(self, target: int) -> None:
@@ -131,13 +133,14 @@ class Lender:
             return
         gradients = {} if self._forced else gradients_of(session.protected.parameters())
         after = session.next_lineage
+        self._recorder = loop.recorder
         manifest, buffers = manifest_of(
             session,
             None,
             session.closed_gates,
             tensors=gradients,
             extra={
-                "record": loop.recorder.payload,
+                "buffers": loop.recorder.own_buffers(),
                 "gradients": loop.recorder.gradients.matter,
                 "lineage": {"digest": after.digest, "step": after.step, "tail": list(after.tail)},
             },
@@ -145,10 +148,11 @@ class Lender:
         self._offer(self._keys.switch, manifest, buffers)
 
     def prove(self) -> None:
-        """After the update: what the target's state must be, bit for bit."""
+        """After the update: what the target's state must be, bit for bit, and the record with late changes."""
         if self._target is None or self._forced:
             return
-        manifest, _ = manifest_of(self._session, None, 0, tensors={}, extra={"sums": sums_of(self._session)})
+        extra = {"sums": sums_of(self._session), "record": self._recorder.payload if self._recorder else b""}
+        manifest, _ = manifest_of(self._session, None, 0, tensors={}, extra=extra)
         self._offer(self._keys.proof, manifest, [])
 
     def end(self) -> None:

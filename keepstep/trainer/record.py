@@ -11,21 +11,32 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
 from keepstep.errors import UsageError, WireError
 from keepstep.trainer import rng, values
+from keepstep.trainer.adapters import stateful
+from keepstep.trainer.adapters.bindings import Bindings, unbind
 from keepstep.trainer.adapters.containers import Seats, reseat, seats
 from keepstep.trainer.adapters.gradients import OldGradients
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.checks import Checks
-from keepstep.wire.page import MOST_RECORD_BYTES, Page
+from keepstep.trainer.late_changes import LateChanges
+from keepstep.trainer.record_chunks import ChunkFiles, split
+from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
+from keepstep.wire.page import Page
 
-# A record's payload: this head, the rest (packed values), then for each generator its name, its length
+# A record's payload: this head, the annex, the rest (packed values), then for each generator its name, its length
 # and its state. The generators' bytes stand raw: they are most of a record, and two are written a step.
-_HEAD = struct.Struct("<4sII")  # magic, length of the rest, number of generators
+_HEAD = struct.Struct("<4sBIQI")  # magic, flags, lengths of the annex and the rest, number of generators
 _PART = struct.Struct("<8sI")
 # A record above the limit is refused while the script is new; later it costs protection, not the training.
 REFUSED_STEPS = 3
-_MAGIC = b"KSR2"
+MAX_STATE_BYTES = 2 << 30
+_MAGIC = b"KSR3"
+_INCOMPLETE = 1  # flag: the rank may change its state again before the step begins
+_LATE = 2  # flag: the rank changes its state after the commit barrier
 
 CHANGED_EARLY = (
     "{name} ({size}) is changed in place before optimizer.step(): a step that is served again "
@@ -36,33 +47,55 @@ MORE_PARAMETERS = (
     "parameter group before run.steps() (a frozen parameter may be in one)"
 )
 
-Pieces = tuple[bytes, dict[str, bytes]]  # the rest, and the generators' states
+INCOMPLETE = (
+    "a rank failed between optimizer.step() and its next step, where it changes per-rank state: "
+    "the changes of that one step may be missing"
+)
+
+Rest = bytes | tuple[Chunk, ...]  # in chunks if it exceeds the record limit
+Pieces = tuple[Rest, dict[str, bytes]]  # the rest, and the generators' states
 
 
-def _packed_rest(
-    cursor: dict[str, Any] | None, closed_gates: int, buffers: dict[str, Any], per_rank: dict[str, Any]
-) -> bytes:
-    content = {"cursor": cursor, "closed": closed_gates, "buffers": buffers, "per_rank": per_rank}
-    return values.to_bytes(content)
-
-
-def joined(pieces: Pieces) -> bytes:
-    """The payload of a record."""
+def _head(pieces: Pieces, flags: int, annex: bytes) -> bytes:
     rest, generators = pieces
-    parts = [_HEAD.pack(_MAGIC, len(rest), len(generators)), rest]
+    length = len(rest) if isinstance(rest, bytes) else sum(len(chunk.data) for chunk in rest)
+    return _HEAD.pack(_MAGIC, flags, len(annex), length, len(generators))
+
+
+def _tail(generators: Mapping[str, bytes]) -> list[bytes]:
+    parts: list[bytes] = []
     for name, state in generators.items():
         parts += (_PART.pack(name.encode(), len(state)), state)
-    return b"".join(parts)
+    return parts
+
+
+def joined(pieces: Pieces, flags: int = 0, annex: bytes = b"") -> bytes:
+    """The self-contained payload of a record."""
+    rest, generators = pieces
+    body = [rest] if isinstance(rest, bytes) else [chunk.data for chunk in rest]
+    return b"".join((_head(pieces, flags, annex), annex, *body, *_tail(generators)))
+
+
+def _chunked(pieces: Pieces, flags: int, annex: bytes) -> tuple[Chunk, ...]:
+    """The same bytes as `joined`, in chunks."""
+    rest, generators = pieces
+    body = split([rest]) if isinstance(rest, bytes) else rest
+    return (*split([_head(pieces, flags, annex), annex]), *body, *split(_tail(generators)))
 
 
 def parted(payload: bytes) -> dict[str, Any]:
-    """What a payload says: cursor, closed, buffers, per_rank, rng. Raises WireError when it is malformed."""
+    """Decode a self-contained payload: cursor, closed, buffers, per_rank, assigned, rng, annex, flags.
+
+    Raises WireError when it is malformed.
+    """
     try:
-        magic, length, count = _HEAD.unpack_from(payload)
+        magic, flags, annex_length, length, count = _HEAD.unpack_from(payload)
         if magic != _MAGIC:
             raise WireError("not a record of this version of Keepstep")
-        at = _HEAD.size + length
-        record: dict[str, Any] = values.from_bytes(payload[_HEAD.size : at])
+        begin = _HEAD.size + annex_length
+        at = begin + length
+        record: dict[str, Any] = values.from_bytes(memoryview(payload)[begin:at])
+        record["flags"], record["annex"] = flags, payload[_HEAD.size : begin]
         record["rng"] = {}
         for _ in range(count):
             name, length = _PART.unpack_from(payload, at)
@@ -78,15 +111,22 @@ def parted(payload: bytes) -> dict[str, Any]:
 
 
 def check_per_rank(protected: Protected, record_bytes: int) -> None:
-    """What differs from rank to rank is in every record: refuse more than fits, by name, before the loop. Raises UsageError."""
+    """Raise UsageError, before the loop, if the per-rank state is too large to keep."""
     sizes = _per_rank_sizes(protected)
-    if (together := sum(sizes.values())) > record_bytes:
-        raise UsageError(_too_large(together, record_bytes, _largest_of(sizes)))
+    if (together := sum(sizes.values())) > _capacity(record_bytes):
+        raise UsageError(_too_large(together, _largest_of(sizes)))
+
+
+def _capacity(record_bytes: int) -> int:
+    """The most state whose chunk index can fit into a record."""
+    return min(MAX_STATE_BYTES, record_bytes // DIGEST_BYTES * CHUNK_BYTES)
 
 
 def _per_rank_sizes(protected: Protected) -> dict[str, int]:
-    found = protected.per_rank_values()
-    return {f"per rank {name}": len(values.to_bytes(item)) for name, item in found.items()}
+    return {
+        f"per rank {name}": sum(map(len, values.to_segments({name: stateful.view(value)})))
+        for name, value in protected.per_rank.items()
+    }
 
 
 def _largest_of(sizes: Mapping[str, int]) -> str:
@@ -94,12 +134,11 @@ def _largest_of(sizes: Mapping[str, int]) -> str:
     return f"largest: {name}, {sizes[name]} bytes"
 
 
-def _too_large(found: int, limit: int, largest: str) -> str:
-    cure = ", or raise --record-limit" if found <= MOST_RECORD_BYTES else ""
-    return (
-        f"the record of this rank has {found} bytes, the limit is {limit}: "
-        f"protect large state as replicated{cure} ({largest})."
-    )
+def _too_large(size_bytes: int, largest: str) -> str:
+    problem = "its chunk index does not fit into a record: raise --record-limit"
+    if size_bytes > MAX_STATE_BYTES:
+        problem = f"the limit is {MAX_STATE_BYTES}: keep bulk data in files and register only their names"
+    return f"the per-rank state has {size_bytes} bytes, but {problem} ({largest})."
 
 
 class Recorder:
@@ -117,6 +156,18 @@ class Recorder:
         self._written: Pieces = (b"", {})
         self._payload = b""  # of the pieces written last
         self._written_key: tuple[int, str] | None = None
+        self._flags, self._annex = 0, b""  # in the payload
+        self._chunks: tuple[Chunk, ...] = ()  # those that the payload lists
+        self._files = ChunkFiles(page)
+        self._bindings = Bindings()
+        self._gate_key: tuple[int, str] | None = None  # of the gate's record, until the start record is taken
+        self._gate_cursor: dict[str, Any] | None = None
+        self._gate_entries = 0
+        self._block_recorded = False
+        self._late = LateChanges(
+            expected=any(isinstance(one, (nn.Module, Optimizer)) for one in protected.per_rank.values())
+        )
+        self._snapshot: tuple[Chunk, ...] = ()  # large per-rank state at the step's start
         self._remembered_step = -1
         self._values: dict[str, Any] = {}
         self._per_rank: dict[str, Any] = {}
@@ -124,10 +175,8 @@ class Recorder:
         self._modes = b""
         self._trained_count = len(protected.parameters())
         self.gradients = OldGradients()
-        self.late_changes = False
-        self.on_record: Callable[[str, int, str, bytes], None] | None = (
-            None  # sees a record before the page does
-        )
+        self.annex = b""  # opaque bytes that every record carries; changing them is not a late change
+        self.on_record: Callable[[str, int, str, bytes], None] | None = None  # sends a record to the backup
         self.start_rng: dict[str, Any] = {}  # at the start of the step under way
 
     @property
@@ -136,63 +185,116 @@ class Recorder:
         return tuple(sorted(self._recorded_buffers))
 
     @property
+    def late_changes(self) -> bool:
+        """Whether this rank was seen to change its own state after the commit barrier."""
+        return self._late.seen
+
+    @property
     def payload(self) -> bytes:
-        """The newest record."""
+        """The newest record; for a large one, its chunk index."""
         return self._payload
 
     @property
     def written_bytes(self) -> int:
-        """Size of the newest record."""
-        return len(self._payload)
+        """Size of the newest record, including its chunks."""
+        return sum(len(chunk.data) for chunk in self._chunks) if self._chunks else len(self._payload)
+
+    def own_buffers(self) -> dict[str, Tensor]:
+        """The buffers that this rank changes in forward, not copied."""
+        buffers = self._protected.buffers() if self._recorded_buffers else {}
+        return {name: buffer for name, buffer in buffers.items() if name in self._recorded_buffers}
 
     # ---- off the process ------------------------------------------------------------------------
 
-    def _rest(self, cursor: dict[str, Any] | None, closed_gates: int) -> bytes:
+    def _rest(self, cursor: dict[str, Any] | None, closed_gates: int) -> Rest:
         """All of the record but the random generators."""
-        per_rank = self._protected.per_rank_values() if self._protected.per_rank else {}
-        if cursor is None and not self._recorded_buffers and not per_rank:
-            if closed_gates not in self._plain_rest:
-                self._plain_rest = {closed_gates: _packed_rest(None, closed_gates, {}, {})}
+        per_rank = self._protected.per_rank
+        plain = cursor is None and not self._recorded_buffers and not per_rank
+        if plain and closed_gates in self._plain_rest:
             return self._plain_rest[closed_gates]
-        buffers = self._protected.buffers() if self._recorded_buffers else {}
-        own = {name: buffer for name, buffer in buffers.items() if name in self._recorded_buffers}
-        return _packed_rest(cursor, closed_gates, own, per_rank)
+        content = {"cursor": cursor, "closed": closed_gates, "buffers": self.own_buffers(), "per_rank": {}}
+        if per_rank:
+            content["per_rank"] = {name: stateful.view(value) for name, value in per_rank.items()}
+            content["assigned"] = self._bindings.observe(per_rank)
+        segments = values.to_segments(content)
+        if sum(map(len, segments)) > self._record_bytes:
+            previous = self._written[0]
+            return split(segments, () if isinstance(previous, bytes) else previous)
+        rest = b"".join(segments)
+        if plain:
+            self._plain_rest = {closed_gates: rest}
+        return rest
+
+    def write_gate(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+        """The record for after the update: what this rank will start step `step` with."""
+        pieces = (self._rest(cursor, closed_gates), self._packer.pack(rng.capture()))
+        self._gate_key = None if closed_gates else (step, lineage)
+        self._gate_cursor, self._gate_entries = cursor, len(self._protected.per_rank)
+        self._block_recorded = False
+        self._write("gate", step, lineage, pieces, incomplete=self._late.after_gate and not closed_gates)
+
+    def write_block_end(self) -> None:
+        """At the end of a committed block: add late changes to the gate's record, if this rank makes any."""
+        if not self._late.after_gate or self._gate_key is None:
+            return
+        pieces = (self._rest(self._gate_cursor, 0), self._packer.pack(rng.capture()))
+        if pieces != self._written:
+            self._late.note(in_block=True)
+        self._block_recorded = True
+        self._write("gate", *self._gate_key, pieces, incomplete=self._late.after_block)
+
+    def write_committed(self, step: int, lineage: str) -> None:
+        """Before a recovery or migration between two steps: take the start record, which would otherwise wait."""
+        if self._gate_key == (step, lineage):
+            self.write_start(step, lineage, self._gate_cursor, 0)
 
     def write_start(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
         """The record of the step that begins: `step` commits, then this is the rank's state."""
         self.start_rng = rng.capture()
         pieces = (self._rest(cursor, closed_gates), self._packer.pack(self.start_rng))
-        if self._written_key == (step, lineage):
-            if self._written == pieces:
-                return  # the gate's record said the same
-            self.late_changes = True
-        self._write("start", step, lineage, pieces)
+        key, gate_key, self._gate_key = (step, lineage), self._gate_key, None
+        if pieces != self._written:
+            if gate_key == key and self._gate_entries == len(self._protected.per_rank):
+                self._late.note(in_block=False if self._block_recorded else None)
+        elif self._written_key == key and not self._flags & _INCOMPLETE and self._annex == self.annex:
+            return  # the gate's record said the same
+        self._write("start", step, lineage, pieces, incomplete=False)
 
-    def write_gate(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
-        """The record for after the update: what this rank will start step `step` with."""
-        pieces = (self._rest(cursor, closed_gates), self._packer.pack(rng.capture()))
-        self._write("gate", step, lineage, pieces)
+    def _encode(self, pieces: Pieces, flags: int) -> None:
+        self._written, self._flags, self._annex, self._written_key = pieces, flags, self.annex, None
+        if isinstance(pieces[0], bytes):
+            self._payload, self._chunks = joined(pieces, flags, self.annex), ()
+            if len(self._payload) <= self._record_bytes:
+                return
+        self._chunks = _chunked(pieces, flags, self.annex)
+        self._payload = pack_index(self._chunks)
 
-    def _write(self, kind: str, step: int, lineage: str, pieces: Pieces) -> None:
-        rest, generators = pieces
-        if rest is not self._written[0] or generators is not self._written[1]:
-            self._payload = joined(pieces)
-            self._written, self._written_key = pieces, None
-        payload = self._payload
-        if len(payload) > self._record_bytes:
-            text = _too_large(len(payload), self._record_bytes, self._largest())
+    def _write(self, kind: str, step: int, lineage: str, pieces: Pieces, *, incomplete: bool) -> None:
+        flags = _INCOMPLETE * incomplete | _LATE * self._late.after_gate
+        same = pieces[0] is self._written[0] and pieces[1] is self._written[1]
+        if not same or flags != self._flags or self.annex is not self._annex:
+            self._encode(pieces, flags)
+        payload, size_bytes = self._payload, self.written_bytes
+        if len(payload) > self._record_bytes or size_bytes > MAX_STATE_BYTES:
+            text = _too_large(size_bytes, self._largest())
             if step <= REFUSED_STEPS:
                 raise UsageError(text)
             self._checks.failed("record", text, step)
             return
-        if self.on_record is not None:
-            self.on_record(kind, step, lineage, payload)
         try:
+            if self._chunks:
+                self._files.add(self._chunks)
+            elif self.on_record is not None:
+                self.on_record(kind, step, lineage, payload)  # it travels while the page is written
             self._page.write_record(kind, step, lineage, payload)
         except OSError as error:  # no memory is left for it: training goes on, this rank unprotected
             self._checks.failed("record", f"its record of step {step} cannot be kept: {error}", step)
             return
-        self._page.count_record(len(payload))
+        finally:
+            self._files.prune()
+        if self._chunks and self.on_record is not None:
+            self.on_record(kind, step, lineage, payload)  # last, since sending chunks takes time
+        self._page.count_record(size_bytes)
         self._written_key = (step, lineage)
         if self._checks.failing:
             self._checks.held("record")
@@ -209,7 +311,13 @@ class Recorder:
         record = parted(payload)
         self.load_buffers(record)
         if record["per_rank"]:
+            unbind(dict(self._protected.per_rank), record["assigned"])
             self._protected.load_per_rank_values(record["per_rank"])
+            self._bindings = Bindings(record["assigned"])
+        if record["flags"] & _LATE:
+            self._late.after_gate = True
+        if record["flags"] & _INCOMPLETE:
+            self._protected.mark_inexact(INCOMPLETE, once=True)
         return record
 
     def load_buffers(self, record: dict[str, Any]) -> None:
@@ -220,10 +328,15 @@ class Recorder:
     # ---- within the process ---------------------------------------------------------------------
 
     def remember(self, step: int) -> None:
-        """At the step's start: what a redo puts back."""
+        """At the step's start, after `write_start`: what a redo puts back."""
         self._remembered_step = step
         self._values = self._protected.values(state=False)
-        self._per_rank = self._protected.per_rank_values() if self._protected.per_rank else {}
+        rest = self._written[0]
+        if isinstance(rest, bytes):
+            self._snapshot = ()
+            self._per_rank = self._protected.per_rank_values() if self._protected.per_rank else {}
+        else:  # the record's chunks are a copy already
+            self._snapshot, self._per_rank = rest, {}
         self._seats = seats([*self._protected.others.values(), *self._protected.per_rank.values()])
         self._modes = self._protected.modes.take()
         self._protected.watch_mutations()
@@ -232,7 +345,7 @@ class Recorder:
 
     def forget(self) -> None:
         """Another state takes this one's place, perhaps at the same step: nothing is put back into that."""
-        self._remembered_step = -1
+        self._remembered_step, self._gate_key = -1, None
         self._protected.module_buffers.forget()
 
     def put_back(self, step: int) -> None:
@@ -241,7 +354,10 @@ class Recorder:
             return  # interrupted before it began: the state is that of its start
         reseat(self._seats)
         self._protected.load_values(self._values)
-        if self._per_rank:
+        if self._snapshot:
+            saved = values.from_bytes(b"".join(chunk.data for chunk in self._snapshot))
+            self._protected.load_per_rank_values(saved["per_rank"])
+        elif self._per_rank:
             self._protected.load_per_rank_values(self._per_rank)
         self._protected.modes.give(self._modes)
         self._protected.module_buffers.put_back(self._recorded_buffers)

@@ -23,10 +23,11 @@ from keepstep.trainer import niceness, rng, values
 from keepstep.trainer.adapters.gradients import fit_gradients
 from keepstep.trainer.lending import Keys
 from keepstep.trainer.offers import sums_of
-from keepstep.trainer.record import parted
+from keepstep.trainer.record_fetch import fetch_record
 from keepstep.trainer.state import COPY_TIMEOUT_S, copy_in_place, take_values
 from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, receive, tell_source
 from keepstep.transfer.staging import Landing
+from keepstep.wire.chunks import digests_of
 from keepstep.wire.page import Phase
 from keepstep.wire.tls import TlsFiles
 
@@ -204,8 +205,8 @@ class Shadow:
                 tls=self._tls,
             )
             landing.land()
-            # This worker's own forward was a rehearsal: what the source's has changed stands in the record.
-            step.loop.recorder.load_buffers(parted(content["record"]))
+            # This worker's own forward was a rehearsal: what the source's has changed comes with the gradients.
+            step.loop.recorder.load_buffers(content)
         except (TransferError, WireError, ValueError, KeyError, RuntimeError) as error:
             session.say(f"the gradients of step {switch.step} did not come: {error}")
             session.tell(CopyStarted())  # what is held is a step too old
@@ -224,9 +225,9 @@ class Shadow:
             return
         session = self._session
         try:
-            proof = self._proof()
+            proof, record = self._proof()
         except NamedMeanwhileError:
-            proof = None
+            proof, record = None, b""
         own = sums_of(session)
         if proof is None or proof != own:
             differing = [] if proof is None else [name for name in own if proof.get(name) != own[name]]
@@ -234,20 +235,33 @@ class Shadow:
             session.say(f"the update of the last step cannot be relied on ({found}): the whole state is sent")
             return
         after = content["lineage"]
+        content["record"] = self._download(after["digest"]) if digests_of(record) else record
+        if not content["record"]:
+            return
         lineage = Lineage(after["digest"], after["step"], tuple(after["tail"]))
         session.tell(StateAdopted(step=after["step"], lineage=lineage))
         self._adopted = content
 
-    def _proof(self) -> dict[str, int] | None:
+    def _download(self, lineage: str) -> bytes | None:
+        """Fetch a record that is too large to come with the proof. Without it, the whole state is sent."""
+        assert self._order is not None
+        try:
+            return fetch_record(self._session, self._order.rank, lineage).data
+        except (OSError, KeepstepError) as error:
+            self._session.say(f"could not fetch the source's per-rank state: {error}")
+            return None
+
+    def _proof(self) -> tuple[dict[str, int] | None, bytes]:
+        """The source's checksums and its record, both taken after the update."""
         until_s = time.monotonic() + PROOF_TIMEOUT_S
         while time.monotonic() < until_s:
             manifest = self._manifest(Keys(self._session.worker).proof, LOOK_S)
             if manifest is not None:
-                sums: dict[str, int] = values.from_bytes(manifest.values)["sums"]
-                return sums
+                content = values.from_bytes(manifest.values)
+                return content["sums"], content["record"]
             if self._session.announced is not self._session.plan:
                 raise NamedMeanwhileError
-        return None
+        return None, b""
 
     def settle(self, loop: Loop) -> None:
         """This worker plays the rank: what only the source knew of itself."""

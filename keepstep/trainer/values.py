@@ -6,7 +6,6 @@ guessed. The bytes' layout stands in `values_format`.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import struct
 import sys
@@ -27,8 +26,11 @@ from keepstep.trainer.values_format import (
     NUMPY_DTYPE,
     RANDOM_VERSION,
     RANDOM_WORDS,
+    VIEW_BYTES,
+    Segment,
 )
 from keepstep.trainer.values_reading import Reader
+from keepstep.trainer.values_tensors import device_bytes, host_bytes
 
 _MAX_DEPTH = 200
 _JSON_INT = 1 << 63  # larger ints go as hexadecimal: decimal text is slow, and of limited length in Python
@@ -55,13 +57,13 @@ def pack(value: Any) -> tuple[bytes, list[torch.Tensor]]:
     return _pack(value, inline=False)
 
 
-def unpack(data: bytes, tensors: Sequence[torch.Tensor]) -> Any:
+def unpack(data: Segment, tensors: Sequence[torch.Tensor]) -> Any:
     """What `pack` was given, around these very tensors. Raises WireError when the bytes are malformed."""
     try:
         magic, length = HEAD.unpack_from(data)
         if magic != MAGIC or HEAD.size + length > len(data):
             raise ValueError("not packed values")
-        text = data[HEAD.size : HEAD.size + length]
+        text = bytes(data[HEAD.size : HEAD.size + length])
         return Reader(memoryview(data)[HEAD.size + length :], tensors).read(json.loads(text))
     except (
         ValueError,
@@ -80,13 +82,18 @@ def to_bytes(value: Any) -> bytes:
     return _pack(value, inline=True)[0]
 
 
+def to_segments(value: Any) -> list[Segment]:
+    """As `to_bytes`, in parts and with tensors detached. Large parts share memory with `value`."""
+    return _segments(_Writer(inline=True, detach=True), value)
+
+
 def to_comparable(value: Any) -> bytes:
     """As `to_bytes`, with equal bytes for equal sets, however they are walked through. Not to be read back."""
     return _pack(value, inline=True, comparable=True)[0]
 
 
-def from_bytes(data: bytes) -> Any:
-    """What `to_bytes` was given; tensors come back contiguous, on the CPU. Raises WireError."""
+def from_bytes(data: Segment) -> Any:
+    """What `to_bytes` was given; tensors come back contiguous, on their type of device. Raises WireError."""
     return unpack(data, ())
 
 
@@ -100,10 +107,12 @@ class _RefusedError(Exception):
 class _Writer:
     """Collects raw bytes and tensors while the tree for the text is built."""
 
-    def __init__(self, inline: bool, comparable: bool = False) -> None:
+    def __init__(self, inline: bool, comparable: bool = False, detach: bool = False) -> None:
         self.inline = inline
         self.comparable = comparable
-        self.blobs: list[bytes] = []
+        self.detach = detach
+        self.blobs: list[Segment] = []
+        self.on_device: dict[torch.device, dict[int, torch.Tensor]] = {}  # by position in `blobs`
         self.offset = 0
         self.tensors: list[torch.Tensor] = []
         self.indices: dict[int, int] = {}
@@ -118,10 +127,19 @@ class _Writer:
             return _encode_numpy(self, value)
         return encode(self, value)
 
-    def blob(self, data: bytes) -> tuple[int, int]:
+    def blob(self, data: Segment) -> tuple[int, int]:
         offset, length = self.offset, len(data)
         self.blobs.append(data)
         self.offset = offset + length
+        return offset, length
+
+    def device_blob(self, tensor: torch.Tensor) -> tuple[int, int]:
+        """Reserve room for a tensor that is copied later, together with the others on its device."""
+        offset, length = self.offset, tensor.nbytes
+        if length:
+            self.on_device.setdefault(tensor.device, {})[len(self.blobs)] = tensor
+            self.blobs.append(b"")
+            self.offset += length
         return offset, length
 
     def sequence(self, tag: str, values: Iterable[Any]) -> list[Any]:
@@ -147,11 +165,18 @@ class _Writer:
 
 def _pack(value: Any, inline: bool, comparable: bool = False) -> tuple[bytes, list[torch.Tensor]]:
     writer = _Writer(inline, comparable)
+    return b"".join(_segments(writer, value)), writer.tensors
+
+
+def _segments(writer: _Writer, value: Any) -> list[Segment]:
     try:
         text = _text_of(writer.write(value)).encode()
     except _RefusedError:
-        raise _blame(value, "") from None
-    return b"".join((HEAD.pack(MAGIC, len(text)), text, *writer.blobs)), writer.tensors
+        raise _blame(value, "", detach=writer.detach) from None
+    for pending in writer.on_device.values():
+        for position, data in zip(pending, device_bytes(list(pending.values())), strict=True):
+            writer.blobs[position] = data
+    return [HEAD.pack(MAGIC, len(text)), text, *writer.blobs]
 
 
 def _encode_int(writer: _Writer, value: int) -> Any:
@@ -220,6 +245,8 @@ def _encode_deque(writer: _Writer, value: deque[Any]) -> Any:
 
 
 def _encode_tensor(writer: _Writer, value: torch.Tensor) -> Any:
+    if writer.detach and (value.requires_grad or type(value) is not torch.Tensor):
+        value = value.detach()
     if value.layout is not torch.strided or value.is_quantized or not value.is_leaf:
         raise _RefusedError
     tag = "P" if type(value) is torch.nn.Parameter else "T"
@@ -228,9 +255,10 @@ def _encode_tensor(writer: _Writer, value: torch.Tensor) -> Any:
         if index == len(writer.tensors):
             writer.tensors.append(value)
         return [tag, index]
-    plain = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    raw = ctypes.string_at(plain.data_ptr(), plain.nbytes) if plain.numel() else b""
-    return [tag, str(value.dtype)[6:], list(value.shape), value.requires_grad, *writer.blob(raw)]
+    head = [tag, str(value.dtype)[6:], list(value.shape), value.requires_grad]
+    if value.is_cpu:
+        return [*head, *writer.blob(host_bytes(value))]
+    return [*head, *writer.device_blob(value), value.device.type]
 
 
 def _encode_numpy(writer: _Writer, value: Any) -> Any:
@@ -241,7 +269,8 @@ def _encode_numpy(writer: _Writer, value: Any) -> Any:
         raise _RefusedError
     if type(value) is numpy.ndarray:
         order = "F" if value.flags.fnc else "C"
-        return ["na", value.dtype.str, list(value.shape), order, *writer.blob(value.tobytes(order))]
+        raw = value.tobytes(order) if value.nbytes < VIEW_BYTES else value.ravel(order).view("u1").data
+        return ["na", value.dtype.str, list(value.shape), order, *writer.blob(raw)]
     if isinstance(value, numpy.generic) and type(value) is value.dtype.type:
         return ["ns", value.dtype.str, *writer.blob(value.tobytes())]
     raise _RefusedError
@@ -271,7 +300,7 @@ _ENCODERS: dict[type, Callable[[_Writer, Any], Any]] = {
 }
 
 
-def _blame(value: Any, path: str, depth: int = 0) -> UnpackableError:
+def _blame(value: Any, path: str, depth: int = 0, detach: bool = False) -> UnpackableError:
     """The error for a refused value: walks down to the part that cannot be packed."""
     kind = type(value)
     if depth >= _MAX_DEPTH:
@@ -287,12 +316,12 @@ def _blame(value: Any, path: str, depth: int = 0) -> UnpackableError:
     elif kind in (set, frozenset):
         parts = (("{}", item) for item in value)
     for step, part in parts:
-        writer = _Writer(inline=False)
+        writer = _Writer(inline=False, detach=detach)
         writer.depth = depth + 1
         try:
             writer.write(part)
         except _RefusedError:
-            return _blame(part, path + (step if path else step.removeprefix(".")), depth + 1)
+            return _blame(part, path + (step if path else step.removeprefix(".")), depth + 1, detach)
     name = kind.__qualname__
     if kind is defaultdict:
         name = f"defaultdict of {getattr(value.default_factory, '__qualname__', value.default_factory)!r}"

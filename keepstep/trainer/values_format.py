@@ -16,6 +16,9 @@ from typing import Any
 
 import torch
 
+Segment = bytes | memoryview
+VIEW_BYTES = 32 << 10  # tensors and arrays of this size or more are serialized as views of their memory
+
 MAGIC = b"KSV1"
 HEAD = struct.Struct("<4sI")
 DOUBLE = struct.Struct("<d")

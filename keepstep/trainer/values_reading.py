@@ -64,15 +64,19 @@ def _decode_tensor(reader: Reader, tree: list[Any]) -> torch.Tensor:
         if tag == "P" and type(tensor) is not torch.nn.Parameter:
             return torch.nn.Parameter(tensor, requires_grad=tensor.requires_grad)
         return tensor
-    _, name, shape, requires_grad, offset, length = tree
+    _, name, shape, requires_grad, offset, length, *device_type = tree
     dtype, raw = DTYPES[name], reader.blob(offset, length)
     if length == 0:
-        tensor = torch.empty(shape, dtype=dtype)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
         if tensor.numel():
             raise ValueError("a tensor's bytes are missing")
     else:
         # a copy: writable, and aligned, which the packed bytes are not
         tensor = torch.frombuffer(bytearray(raw), dtype=torch.uint8).view(dtype).reshape(shape)
+    if device_type:
+        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        if accelerator is not None and device_type == [accelerator.type]:
+            tensor = tensor.to(accelerator.type)  # this worker's device, whichever index the writer had
     if tag == "P":
         return torch.nn.Parameter(tensor, requires_grad=requires_grad)
     tensor.requires_grad_(requires_grad)

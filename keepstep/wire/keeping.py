@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.errors import WireError
+from keepstep.wire.chunks import Chunk
 from keepstep.wire.framing import MAX_FRAME_BYTES
 
 MAX_RECORD_BYTES = MAX_FRAME_BYTES // 2
@@ -39,6 +40,7 @@ class RecordSent:
     step: int
     lineage: str
     payload: bytes
+    chunks: tuple[Chunk, ...] = ()  # on the backup node: keeps those that the payload lists alive
 
 
 def changed_ranges(old: bytes, new: bytes) -> list[tuple[int, int]]:

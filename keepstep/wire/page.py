@@ -353,6 +353,10 @@ class Page:
             self._words[self._slots[retired] >> 3] = 0
         kept[key] = slot
 
+    def written_payloads(self) -> list[bytes]:
+        """The payloads of the valid records that this process wrote, without reading the page."""
+        return [self._payloads[slot] or b"" for slot in (self._kept or {}).values()]
+
     def records(self) -> list[Record]:
         """The whole records, newest first: at most four, one per (kind, step, lineage)."""
         return [record for _, record in self._valid()]

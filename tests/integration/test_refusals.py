@@ -157,7 +157,7 @@ REFUSED = {
         "before the loop",
     ),
     "a record larger than the limit": (
-        "run.protect(model=model, optimizer=optimizer, per_rank={'cache': {'t': torch.zeros(3_000_000)}})\n",
+        "run.protect(model=model, optimizer=optimizer, per_rank={'cache': {'t': [torch.zeros(3_000_000)] * 200}})\n",
         "cache",
     ),
     "the next step inside a block": (

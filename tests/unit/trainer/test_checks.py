@@ -32,10 +32,13 @@ class Rank:
         self.recorder.write_gate(number, LINEAGE, None, 0)
 
 
-def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later(tmp_path: Path) -> None:
+def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keepstep.trainer.record.MAX_STATE_BYTES", 1 << 16)
     rank = Rank(tmp_path)
     rank.own["text"] = "x" * 100_000
-    with pytest.raises(UsageError, match="--record-limit"):
+    with pytest.raises(UsageError, match="keep bulk data in files"):
         rank.step(2)
     rank.own["text"] = ""
     rank.step(9)

@@ -33,7 +33,10 @@ def test_a_redo_puts_the_start_of_its_step_back_but_not_into_a_state_received_si
     assert own["seen"] == 3
 
 
-def test_what_has_grown_beyond_the_limit_since_protect_is_refused_at_the_loops_begin(tmp_path: Path) -> None:
+def test_what_has_grown_beyond_the_limit_since_protect_is_refused_at_the_loops_begin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keepstep.trainer.record.MAX_STATE_BYTES", 1 << 16)
     own = {"cache": b""}
     protected = Protected()
     protected.add_per_rank(own=own)

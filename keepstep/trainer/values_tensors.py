@@ -1,0 +1,43 @@
+"""Read the bytes of tensors for serialization, with one device-to-host copy per device."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from keepstep.trainer.values_format import VIEW_BYTES, Segment
+
+
+def host_bytes(tensor: Tensor) -> Segment:
+    """Return the elements of a CPU tensor in row-major order. A large contiguous tensor is not copied."""
+    plain = _plain(tensor)
+    size = plain.nbytes
+    if size < VIEW_BYTES:
+        return ctypes.string_at(plain.data_ptr(), size) if size else b""
+    memory: Any = (ctypes.c_ubyte * size).from_address(plain.data_ptr())
+    memory.owner = plain  # the view keeps the storage alive
+    return memoryview(memory).cast("B")
+
+
+def device_bytes(tensors: Sequence[Tensor]) -> list[Segment]:
+    """Return the bytes of tensors that share a device. They are packed there, so the stream is synchronized once."""
+    try:
+        flat = [_plain(one).as_strided((one.numel(),), (1,)).view(torch.uint8) for one in tensors]
+        packed = flat[0] if len(flat) == 1 else torch.cat(flat)
+    except torch.OutOfMemoryError:
+        return [host_bytes(tensor.detach().cpu()) for tensor in tensors]
+    host = torch.empty(packed.shape, dtype=torch.uint8, device="cpu", pin_memory=packed.is_cuda)
+    data = host_bytes(host.copy_(packed))
+    segments, offset = [], 0
+    for tensor in tensors:
+        segments.append(data[offset : offset + tensor.nbytes])
+        offset += tensor.nbytes
+    return segments
+
+
+def _plain(tensor: Tensor) -> Tensor:
+    return tensor.detach().resolve_conj().resolve_neg().contiguous()
