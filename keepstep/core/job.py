@@ -7,6 +7,7 @@ no process and no socket; time is the caller's, in seconds, and never goes back.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterable
 from typing import Any
 
@@ -96,7 +97,7 @@ from keepstep.core.together import as_of_node
 
 __all__ = ["JobConfig", "JobMachine"]
 
-STOP_EXIT_CODES = {"SIGINT": 130, "SIGTERM": 143, "SIGHUP": 129, "SIGQUIT": 131}
+STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
 
 
 class JobMachine:
@@ -372,7 +373,7 @@ class JobMachine:
             code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
             state.stopping = Ending(exit_code=code, reason=reason, until_s=until_s, by="stop")
         for worker in state.members.alive():
-            state.kill(worker.number, state.stopping.reason, grace_s)
+            state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")
 
 
 def _must_be_silent(state: JobState, event: WorkerSuspected) -> bool:

@@ -291,14 +291,25 @@ class JobState:
                 "note", {"about": "worker", "worker": new.number, "node": new.node, "slot": new.slot}
             )
         for new in started:
-            self.actions.append(StartWorker(worker=new.number, node=new.node, slot=new.slot, reason=reason))
+            launch = self.members.launch
+            self.actions.append(
+                StartWorker(
+                    worker=new.number,
+                    node=new.node,
+                    slot=new.slot,
+                    reason=reason,
+                    rank=launch.ranks.get(new.number),
+                    master_addr=launch.master_addr,
+                    restart_count=launch.restart_count,
+                )
+            )
         return [new.number for new in started]
 
-    def kill(self, number: int, reason: str, grace_s: float = 0.0) -> None:
+    def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
         worker = self.members.workers[number]
         if worker.alive:
             worker.standing = Standing.ENDING
-            self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s))
+            self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal))
 
     def release(self, workers: tuple[int, ...]) -> None:
         for number in workers:
