@@ -16,12 +16,13 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Set in many containers; hundreds of processes would each compile all of Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv demo test retest check format soak fuzz bench clean
+.PHONY: help venv demo test test-wheel check format soak fuzz bench clean
 
 help:
 	@echo "make venv    the environment in $(VENV), from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
 	@echo "make test    the whole suite"
+	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
 	@echo "make check   ruff, format, mypy, import arrows"
 	@echo "make soak    $(SOAK_KILLS) random kills (SOAK_KILLS=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) damaged or invented messages for the decoder (FUZZ_INPUTS=n)"
@@ -45,9 +46,9 @@ demo: venv
 test: venv
 	$(RUN)/python -m pytest tests -m "not soak" -n 3 --durations=15
 
-retest: venv
-	@echo "once more, one at a time: the tests that failed"
-	$(RUN)/python -m pytest tests -m "not soak" --last-failed --last-failed-no-failures none
+# --confcutdir keeps tests/conftest.py, and with it tests/thrift, out of this stage.
+test-wheel: venv
+	$(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
 
 check: venv
 	$(RUN)/ruff check .

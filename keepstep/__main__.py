@@ -1,4 +1,4 @@
-"""The `keepstep` command, also as `python -m keepstep`; a library that was installed alone says what is missing."""
+"""The `keepstep` command, also as `python -m keepstep`; reports a missing dependency in one line."""
 
 import sys
 from typing import NoReturn
@@ -12,8 +12,7 @@ def main() -> NoReturn:
         if error.name is None or error.name.startswith("keepstep"):
             raise
         print(
-            f"keepstep: the library is installed without its commands ({error.name} is missing): "
-            'install it as "/path/to/keepstep[control]"',
+            f"keepstep: the dependency {error.name} is missing: reinstall Keepstep without --no-deps",
             file=sys.stderr,
         )
         raise SystemExit(2) from None

@@ -6,6 +6,8 @@ undisturbed twin. Then every loss of every rank and the final state are compared
 
 from __future__ import annotations
 
+import importlib.metadata
+import importlib.util
 import json
 import random
 import re
@@ -107,18 +109,19 @@ def demo(
         undisturbed = run_undisturbed(console, script, plan, folder / "undisturbed")
 
     outcome = judge(undisturbed, struck, harm, incident)
-    chart = folder / "loss.png"
+    chart = folder / "loss.png" if importlib.util.find_spec("matplotlib") else None
     newest = max((ln.step for ln in struck.lines[plan.rank] if ln.time_s <= harm.at_s), default=-1)
-    draw_twin_runs(
-        chart,
-        title="A GPT of 1.3 million parameters on 4 ranks (HSDP 2×2), one killed",
-        undisturbed=undisturbed,
-        struck=struck,
-        mark=IncidentMark(
-            step=newest + 1, rank=plan.rank, lasted_s=outcome.kill_to_next_new_step_s or float("nan")
-        ),
-        identical=outcome.identical,
-    )
+    if chart is not None:
+        draw_twin_runs(
+            chart,
+            title="A GPT of 1.3 million parameters on 4 ranks (HSDP 2×2), one killed",
+            undisturbed=undisturbed,
+            struck=struck,
+            mark=IncidentMark(
+                step=newest + 1, rank=plan.rank, lasted_s=outcome.kill_to_next_new_step_s or float("nan")
+            ),
+            identical=outcome.identical,
+        )
     show_outcome(console, outcome, plan, chart)
     if json_file is not None:
         json_file.parent.mkdir(parents=True, exist_ok=True)
@@ -128,13 +131,18 @@ def demo(
 
 
 def find_example(name: str) -> Path:
-    """An example of the checkout that Keepstep runs from. Raises UsageError when there is none."""
-    path = Path(keepstep.__file__).resolve().parent.parent / "examples" / name
-    if not path.is_file():
-        raise UsageError(
-            f"examples/{name} is not installed with the package: clone the repository and run `make demo` there"
-        )
-    return path
+    """Locate an example in the checkout or among the installed files. Raises UsageError if it is missing."""
+    root = Path(keepstep.__file__).resolve().parent.parent
+    installed = [
+        Path(file.locate())
+        for distribution in importlib.metadata.distributions(name="keepstep", path=[str(root)])
+        for file in distribution.files or ()
+        if file.match(f"share/keepstep/examples/{name}")
+    ]
+    for path in (*installed, root / "share/keepstep/examples" / name, root / "examples" / name):
+        if path.is_file():
+            return path.resolve()
+    raise UsageError(f"examples/{name} is missing: reinstall Keepstep, or run `make demo` in a checkout")
 
 
 def new_folder(out: Path) -> Path:
@@ -275,7 +283,7 @@ def judge(undisturbed: Reports, struck: Reports, harm: Harm, incident: dict[str,
     )
 
 
-def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path) -> None:
+def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | None) -> None:
     table = Table(
         title="the incident", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False
     )
@@ -301,4 +309,5 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path) ->
         )
     else:
         console.print(f"\n[bold red]Not identical[/]: {compared.difference}", soft_wrap=True)
-    console.print(f"chart: {chart}\nrepeat the choice of rank and moment: keepstep demo --seed {plan.seed}")
+    console.print(f"chart: {chart}" if chart else "no chart: it needs matplotlib (the `demo` extra)")
+    console.print(f"repeat the choice of rank and moment: keepstep demo --seed {plan.seed}")

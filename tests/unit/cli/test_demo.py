@@ -96,7 +96,7 @@ def test_without_a_checkout_it_says_where_the_examples_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keepstep, "__file__", str(tmp_path / "site-packages" / "keepstep" / "__init__.py"))
-    with pytest.raises(UsageError, match="clone the repository"):
+    with pytest.raises(UsageError, match="reinstall Keepstep"):
         demo.find_example("gpt.py")
 
 

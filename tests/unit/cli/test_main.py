@@ -161,7 +161,7 @@ def test_a_library_without_its_commands_says_how_to_install_them(
         main()
     assert ended.value.code == 2
     said = capsys.readouterr().err
-    assert "typer is missing" in said and "keepstep[control]" in said and said.count("\n") == 1
+    assert "typer is missing" in said and "reinstall" in said and said.count("\n") == 1
 
 
 def test_torch_is_not_loaded_by_the_launcher_either() -> None:
