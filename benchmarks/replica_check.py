@@ -70,7 +70,17 @@ def main(chosen: Options) -> None:
         with tempfile.TemporaryDirectory() as folder:
             result = Path(folder, "result")
             launch = ["run", "--nproc-per-node", RANKS, "--spares", 0, "--log-dir", Path(folder, "run")]
-            words = [sys.executable, "-m", "keepstep", *launch, __file__, size.width, size.layers, steps, result]
+            words = [
+                sys.executable,
+                "-m",
+                "keepstep",
+                *launch,
+                __file__,
+                size.width,
+                size.layers,
+                steps,
+                result,
+            ]
             subprocess.run(list(map(str, words)), env=os.environ | SETTINGS, check=True, timeout=900)
             step_s, check_s = map(float, result.read_text().split())
         figures[f"check_share_{size.figure}"] = check_s / step_s

@@ -18,6 +18,7 @@ from keepstep.trainer import rng, values
 from keepstep.trainer.adapters.gradients import fit_gradients, gradients_of
 from keepstep.trainer.offers import manifest_of
 from keepstep.trainer.record import Recorder
+from keepstep.trainer.record_fetch import fetch_record
 from keepstep.trainer.recovery import Copied
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.transfer import Manifest, Received, StateServer, fetch_manifest, receive
@@ -152,7 +153,7 @@ class StateExchange:
         take_values(session, loop.recorder, shared)
         rank = session.rank
         assert rank is not None
-        answer = session.link.fetch("record", rank, lineage=lineage)
+        answer = fetch_record(session, rank, lineage)
         if answer.data is None:
             session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
@@ -160,7 +161,7 @@ class StateExchange:
             rng.restore(shared["rng"])
             return False
         record = loop.recorder.load(answer.data)
-        self.replicas.after_copy(manifest.step, record.get("annex", b""), shared["replica"])
+        self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
         loop.stand_at(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True

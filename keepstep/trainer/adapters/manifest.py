@@ -16,6 +16,7 @@ from torch import Tensor
 from keepstep.core.replicas import BUFFERS, OPTIMIZER, PARAMETERS, PER_RANK, VALUES
 from keepstep.core.types import StatePart
 from keepstep.trainer import values
+from keepstep.trainer.adapters import stateful
 from keepstep.trainer.adapters.fingerprint import combined, digest, digests
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.adapters.shard import held
@@ -99,7 +100,8 @@ class Manifest:
     def _per_rank(self) -> StatePart:
         """What only this rank knows: the same things at every rank, though never the same bytes."""
         more = {
-            name: len(values.to_bytes(value)) for name, value in self._protected.per_rank_values().items()
+            name: sum(map(len, values.to_segments(stateful.view(value))))
+            for name, value in self._protected.per_rank.items()
         }
         told = {name: str(tuple(tensor.shape)) for name, tensor in self._own.items()} | dict.fromkeys(
             more, ""
