@@ -381,6 +381,7 @@ class Loop:
         self._offer(self._place())
         steps = session.steps_done
         first = session.closed_gates == 0
+        session.page.loop_exit_step = steps
         try:
             if first:
                 self._redeliver(retried)
@@ -391,6 +392,7 @@ class Loop:
             session.groups.settle(place=Place.CLOSING)
             self._serve_to_the_last()
         except StepInterrupted:
+            session.page.loop_exit_step = None
             session.groups.settle(place=Place.OUTSIDE)
             self.session.rewind_due = False
             return False

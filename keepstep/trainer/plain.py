@@ -5,7 +5,6 @@ Nothing is protected and nothing changes: the loop serves batches, the blocks le
 
 from __future__ import annotations
 
-import atexit
 import functools
 import os
 import sys
@@ -20,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from keepstep.errors import UsageError
 from keepstep.trainer.adapters.samplers import NO_BATCH
-from keepstep.trainer.gloo_threads import await_rest
+from keepstep.trainer.gloo_threads import keep_until_exit
 from keepstep.trainer.loaders.components import epoch_setter
 
 
@@ -30,7 +29,7 @@ def start(backend: str | None, reason: str) -> None:
         dist.init_process_group(backend)
     else:
         dist.init_process_group(backend or "gloo", store=dist.HashStore(), rank=0, world_size=1)
-    atexit.register(await_rest)
+    keep_until_exit(dist.group.WORLD)
     if dist.get_rank() == 0:
         sys.stderr.write(f"keepstep: {reason}: the script runs unprotected.\n")
         sys.stderr.flush()
