@@ -116,7 +116,13 @@ class Controller:
         )
         self._bringing = Bringing(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
         self._inquiries = Inquiries(ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, say=say)
-        self._standstill = Standstill(ask_all=self._ask_all, nodes=lambda: self.nodes, say=say)
+        self._standstill = Standstill(
+            ask_all=self._ask_all,
+            nodes=lambda: self.nodes,
+            say=say,
+            abort=lambda reason: self.request_stop(refusal=reason),
+            hang_timeout_s=spec.hang_timeout_s,
+        )
         entries = ledger.entries()
         for entry in entries:
             self._recall(entry.kind, entry.value(), entry.time_s)

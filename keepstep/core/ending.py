@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 from keepstep.core.events import WorkerFinished
 from keepstep.core.job_state import JobState
+from keepstep.core.losses import USAGE_EXIT_CODE
 from keepstep.core.membership import Worker
 from keepstep.core.process_status import exit_code_of, say_status
+from keepstep.core.step_mismatch import diagnose_truncation
 
 LEFT_THE_LOOP = "DONE"  # the page's name for it
 CURE = " (work handed to run.finish() is protected: a replacement does it)"
@@ -90,6 +92,9 @@ def pursue_finish(state: JobState, now_s: float) -> None:
             state.status_until_s = now_s + state.config.exit_wait_s
         if now_s < state.status_until_s:
             return
+    if state.final_step and (mismatch := diagnose_truncation(players, state.final_step)):
+        state.end(USAGE_EXIT_CODE, mismatch, now_s, by="usage")
+        return
     ends = [_end_of(state, rank) for rank in range(len(players))]
     failed = [end for end in ends if end.exit_code]
     for end in ends:

@@ -188,9 +188,12 @@ def _wait_for_those_who_left(state: JobState, left: Sequence[int], gone: Sequenc
     names = ", ".join(state.name(number) for number in left)
     others_failed = state.complaint is not None and now_s >= state.complaint.until_s
     if others_failed or len(gone) > len(left):
-        state.end(
-            1, f"{names} ended by itself with status 0 before the end, and the other ranks go on", now_s
+        first = min(left, key=lambda number: state.members.workers[number].step)
+        reason = (
+            f"rank {state.rank_of(first)} left the loop at step {state.members.workers[first].step}, "
+            f"but other ranks continued ({names} ended by itself with status 0 before the end)"
         )
+        state.end(1, reason, now_s)
 
 
 def _want_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: float) -> None:

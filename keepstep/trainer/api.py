@@ -21,13 +21,13 @@ from keepstep.trainer.adapters.loader_workers import keep_belongings
 from keepstep.trainer.adapters.pipelines import begin_every_step_clean
 from keepstep.trainer.adapters.wrappers import note_new_ones
 from keepstep.trainer.checks import LAST_REJECTED_STEP
-from keepstep.trainer.data import Cursor
 from keepstep.trainer.elastic import BACKEND_NAME, register
 from keepstep.trainer.ends import EXIT_UNWOUND, Ends, decides_on_rubbish
 from keepstep.trainer.error_origin import caller_location
 from keepstep.trainer.groups import Place
 from keepstep.trainer.journal import Journal
 from keepstep.trainer.link import Identity
+from keepstep.trainer.loaders.factory import cursor_for
 from keepstep.trainer.loop import Loop
 from keepstep.trainer.promotion import Promotion, fetch_journal, tell_journal
 from keepstep.trainer.rank_environment import enter_init, set_rank_environment
@@ -45,7 +45,7 @@ SPAWNED = (
     "keepstep.init() in a process that multiprocessing has started (a DataLoader's worker, by `spawn`), which goes through the "
     "script once more: put what trains under `if __name__ == '__main__':`."
 )
-GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto")'
+GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto") or backend="cpu:gloo,cuda:nccl"'
 LATE_REPORT = (
     "run.report() after optimizer.step(): a rank that died in between would leave no line. Report before it."
 )
@@ -302,7 +302,7 @@ class Run:
         unprotected = functools.partial(self._unprotected_steps, loader, epochs, until)
         if reason := session.unmanaged.obstacle():
             return unprotected(reason)
-        cursor = None if loader is None else Cursor(loader, epochs, on_worker_death=session.say)
+        cursor = None if loader is None else cursor_for(session, loader, epochs)
         session.protected.check(symmetric=self._promotion.symmetric)
         if not session.rehearsing:
             session.learn_shard()
