@@ -37,8 +37,9 @@ ALL_CLOSED = 1 << 30  # somebody passed every gate there is
 _BLOCK_ENDED = BlockEnded()
 
 LATE_CHANGE = (
-    "this rank's own state changes between optimizer.step() and the next step: a rank that dies in that moment is "
-    "continued from before the change. Draw random numbers and count inside the block, before optimizer.step()."
+    "this rank's own state changes between optimizer.step() and the next step. If the rank fails in that interval, "
+    "one step's change can be lost and the incident is not marked bit-exact. Where possible, make the change "
+    "before optimizer.step()."
 )
 
 
@@ -64,7 +65,10 @@ class Loop:
         self.exchange = StateExchange(session, self.recorder)
         self._strays = Strays(session)
         self.recovery = Recovery(
-            session, lambda action: self.exchange.receive(action, self), self._serve_standing
+            session,
+            lambda action: self.exchange.receive(action, self),
+            self._serve_standing,
+            self.exchange.replicas,
         )
         self.gate = Gate(session, self)
         if session.device_type == "cuda":
@@ -213,6 +217,7 @@ class Loop:
             session.lender.lend(cursor, session.closed_gates)
         if session.faults.ordered:
             session.faults.at("between")
+        self.exchange.replicas.at_boundary()
         self.recorder.write_start(machine.step_count, machine.lineage.digest, cursor, session.closed_gates)
         if not self._described and is_due(machine.step_count, session.resumption_due):
             self._described = True
@@ -315,10 +320,11 @@ class Loop:
         """All own collectives succeeded: the record leaves the process, then the rank contributes."""
         session = self.session
         after = session.next_lineage
-        if self.in_block:
+        if self.in_block and not self.gate.hook.changed_weights:
             self.recorder.check_before_gate()
             self._strays.before_gate()
         cursor = self._place()
+        self.exchange.replicas.at_barrier()
         self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
         if self.reports.waiting:
             assert session.rank is not None
@@ -330,6 +336,7 @@ class Loop:
     def recover(self) -> Outcome:
         """From a safe point of the user's thread to a new generation."""
         self.reports.drop()
+        self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
         self.recovery.in_step = bool(self._served)
         return self.recovery.run()
 
@@ -342,6 +349,7 @@ class Loop:
         """The block ended after a passed gate: bookkeeping is done, the step counts."""
         session = self.session
         session.page.enter(Phase.BLOCK_END)
+        self.recorder.write_block_end()
         if session.faults.ordered:
             session.faults.at("block_end")
         session.tell(_BLOCK_ENDED)
