@@ -24,7 +24,7 @@ from keepstep.trainer.loaders.components import (
     is_torch_loader,
 )
 
-MAX_STATE_BYTES = 1 << 20  # up to three states are part of each step's per-rank state
+MAX_STATE_BYTES = 16 << 20  # saved states are part of each step's per-rank state
 
 REPLAY_COST = (
     "The data position cannot be saved because {reason}. After a failure the job waits while the replacement "
@@ -62,7 +62,7 @@ class Source:
             )
         # StatefulDataLoader.state_dict() creates the first iterator early, and Accelerate always calls it.
         self._started_early = self._is_torchdata and loader._initial_iter_for_state_dict
-        self._checkpoint = None
+        self._checkpoint = None  # what the script loaded into a StatefulDataLoader
         if self._is_torchdata:
             self._checkpoint = loader.state_dict() if self._started_early else loader.next_iter_state
         self._initial = {
@@ -132,18 +132,28 @@ class Source:
         """Return the position within the epoch, or None if it cannot be saved."""
         return None if self.replay_reason else self._save(self._holder)
 
-    def epoch_state(self) -> dict[str, Any]:
-        """Return what the source carries into an epoch. Call it before `open`."""
-        saved = None
+    def epoch_state(self, epoch: int) -> dict[str, Any]:
+        """Return what the source carries into `epoch`. Call it before `open`."""
+        saved = checkpoint = None
+        if epoch == 0 and self._checkpoint is not None:
+            with contextlib.suppress(ValueError, UsageError):  # a replacement then uses its own
+                checkpoint = _pack_state(self._checkpoint)
         # A Hugging Face stream starts over in each iter(), whatever its state_dict says.
         if self._root is not None and not is_hf_stream(self._root):
             with contextlib.suppress(Exception):  # it may have no state before its first iter()
-                saved = _pack_state(self._root)
+                saved = _pack_state(self._root.state_dict())
         counters = {key: value for key, value in self._changed().items() if type(value) is int}
-        return {"saved": saved, "counters": counters, "generators": self.generator_state()}
+        return {
+            "saved": saved,
+            "checkpoint": checkpoint,
+            "counters": counters,
+            "generators": self.generator_state(),
+        }
 
     def load_epoch_state(self, state: Mapping[str, Any]) -> None:
         """Load a result of `epoch_state`."""
+        if state["checkpoint"] is not None:
+            self._checkpoint = values.from_bytes(state["checkpoint"])
         if state["saved"] is not None:
             self._load(self._root, state["saved"])
         for key, value in state["counters"].items():
@@ -161,7 +171,7 @@ class Source:
 
     def _save(self, holder: Any) -> bytes | None:
         try:
-            return _pack_state(holder)
+            return _pack_state(holder.state_dict())
         except Exception as error:  # a plain loop never calls state_dict, so this must not stop training
             self.replay_reason = f"{type(holder).__name__}.state_dict() is unusable ({error})"
             self._log(REPLAY_COST.format(reason=self.replay_reason))
@@ -221,8 +231,8 @@ class Source:
         vars(self.components[key[0]])[key[1]] = value
 
 
-def _pack_state(holder: Any) -> bytes:
-    saved = values.to_bytes(holder.state_dict())
+def _pack_state(state: Any) -> bytes:
+    saved = values.to_bytes(state)
     if len(saved) > MAX_STATE_BYTES:
         raise ValueError(f"{len(saved)} bytes, the limit is {MAX_STATE_BYTES}")
     return saved

@@ -59,7 +59,7 @@ class StreamCursor(DataCursor):
         # The verified batches must include one from every worker.
         self._interval = max([SNAPSHOT_INTERVAL, *(one.num_workers for one in loaders)])
         self._persistent = any(one.persistent_workers for one in loaders)
-        self._initial = self.source.epoch_state()
+        self._initial = self.source.epoch_state(0)
         self._untouched = True
         self._iterator: Iterator[Any] | None = None
         self._rng = LoaderRng()
@@ -96,7 +96,7 @@ class StreamCursor(DataCursor):
     def _start_epoch(self) -> None:
         self._touch()
         self._set_epoch(self.epoch)
-        source_state = self.source.epoch_state()
+        source_state = self.source.epoch_state(self.epoch)
         self._rng = LoaderRng()
         self._origin = {**source_state, "rng": self._rng.packed}
         if self.epoch == 0 and self._persistent:
