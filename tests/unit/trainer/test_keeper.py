@@ -24,7 +24,10 @@ from keepstep.errors import ProtectionError, WireError
 from keepstep.trainer.keeper import Keeper
 from keepstep.trainer.link import Identity
 from keepstep.trainer.peer import Directory, Route
+from keepstep.trainer.record_chunks import ChunkFiles
+from keepstep.trainer.record_fetch import download
 from keepstep.trainer.store import AgentStore, StoreCut
+from keepstep.wire import chunks
 from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.messages import PeerFetch
 from keepstep.wire.page import Page
@@ -315,3 +318,24 @@ def test_a_listener_without_the_token_is_told_nothing(rank: Rank) -> None:
             )
         thread.join(WAIT_S)
     assert len(heard) == 1 and TOKEN.encode() not in heard[0]
+
+
+def test_chunks_are_sent_once_to_each_backup_node(
+    rank: Rank, agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keepstep.trainer.record_chunks._MAX_RESERVED_BYTES", 0)  # the page is in tmp_path
+    first, second = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
+    pieces = [chunks.Chunk(os.urandom(chunks.CHUNK_BYTES)) for _ in range(20)]
+    ChunkFiles(rank.page).add(pieces)
+    sent, read = [], chunks.read_chunk
+    monkeypatch.setattr(chunks, "read_chunk", lambda path, digest: sent.append(digest) or read(path, digest))
+    for backup in (first, second):
+        sent.clear()
+        rank.announce(first, second, keeper=backup.node)
+        for count in (19, 19, 20, 20, 20) if backup is first else (20,):
+            assert rank.gate(chunks.pack_index(pieces[:count]))
+        digests = chunks.digests_of(backup.kept(rank.lineage(rank.step)))
+        assert sorted(sent) == sorted(digests)
+        assert download(rank.directory, backup.address, 1, digests) == b"".join(one.data for one in pieces)
+    assert download(rank.directory, second.address, 1, [bytes(16)]) is None
+    assert not rank.gate(chunks.pack_index([chunks.Chunk(b"never stored")]))
