@@ -216,7 +216,15 @@ class Recorder:
         if per_rank:
             content["per_rank"] = {name: stateful.view(value) for name, value in per_rank.items()}
             content["assigned"] = self._bindings.observe(per_rank)
-        segments = values.to_segments(content)
+        try:
+            segments = values.to_segments(content)
+        except values.UnpackableError as error:
+            reason = f"{error.path} holds a {error.type_name}, which cannot be saved: convert it to tensors or plain data"
+            self._checks.unsupported(reason, self._remembered_step)
+            # A recovery that begins before protection is off must not be reported as exact.
+            return values.to_bytes(
+                {**content, "buffers": {}, "per_rank": {}, "assigned": {}, "omitted": reason}
+            )
         if sum(map(len, segments)) > self._record_bytes:
             previous = self._written[0]
             return split(segments, () if isinstance(previous, bytes) else previous)
@@ -314,6 +322,8 @@ class Recorder:
             unbind(dict(self._protected.per_rank), record["assigned"])
             self._protected.load_per_rank_values(record["per_rank"])
             self._bindings = Bindings(record["assigned"])
+        if "omitted" in record:
+            self._protected.mark_inexact(record["omitted"], once=True)
         if record["flags"] & _LATE:
             self._late.after_gate = True
         if record["flags"] & _INCOMPLETE:
@@ -373,7 +383,8 @@ class Recorder:
                 if self._remembered_step == 0:
                     continue  # initialised by the first forward, which is never served again
                 size = "a parameter" if tensor is None else f"{tensor.nbytes} bytes"
-                raise UsageError(CHANGED_EARLY.format(name=name, size=size))
+                self._checks.unsupported(CHANGED_EARLY.format(name=name, size=size), self._remembered_step)
+                continue
             self._recorded_buffers.add(name)
         if len(self._protected.trained) != self._trained_count:
             self._checks.failed("optimizer", MORE_PARAMETERS, self._remembered_step)

@@ -146,12 +146,7 @@ REFUSED = {
     ),
     "work behind a loop that has not begun": ("run.finish(print)\n", "before run.steps()"),
     "a loop without an end": (PROTECT + "run.steps()\n", "without an end"),
-    "an iterable dataset": (
-        PROTECT
-        + "class Stream(torch.utils.data.IterableDataset):\n    def __iter__(self):\n        yield 1\n"
-        "for step in run.steps(torch.utils.data.DataLoader(Stream()), epochs=1):\n    pass\n",
-        "map-style dataset",
-    ),
+    "a generator as loader": (PROTECT + "run.steps(i for i in range(3))\n", "only once"),
     "protecting after the loop began": (
         PROTECT + "loop = run.steps(until=3)\nrun.protect(counters={'a': 1})\n",
         "before the loop",
@@ -174,7 +169,7 @@ SHARED = (
     "a group that cannot be connected anew",
     "work behind a loop that has not begun",
     "a loop without an end",
-    "an iterable dataset",
+    "a generator as loader",
 )
 JOBS = (SHARED, *((name,) for name in REFUSED if name not in SHARED))
 

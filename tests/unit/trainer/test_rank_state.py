@@ -218,6 +218,17 @@ def test_a_new_entry_or_annex_is_recorded_but_is_not_a_late_change(make: Make) -
     assert not rank.recorder.late_changes
 
 
+def test_an_unsupported_value_late_in_training_ends_only_protection(make: Make) -> None:
+    state: dict[str, Any] = {}
+    rank, target = make(state=state), make(state={})
+    rank.start(50)
+    state["handle"] = object()
+    rank.gate(51)
+    assert "state.handle" in rank.events[0].reason
+    target.recorder.load(rank.newest())
+    assert "state.handle" in target.protected.take_inexact()
+
+
 def test_packing_for_one_copy_preserves_each_tensor() -> None:
     grid = torch.rand(200, 100)
     tensors = [
