@@ -1,0 +1,104 @@
+"""What release 0.1.0 (commit 74ea4d5) offered still works. Additions pass and removals fail."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shutil
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from keepstep.cli.reports import read_reports
+from keepstep.controller import verify_ledger
+from tests.compat import interface
+from tests.compat.interface import cli
+
+RELEASE = Path(__file__).parent / "v0_1_0"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(shutil.copytree(RELEASE, tmp_path / "job"))
+    with tarfile.open("runs.tar.gz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall()
+
+
+def assert_nothing_removed(section: str, current: Iterable[str]) -> None:
+    released = {
+        line for line in (RELEASE / "interface.txt").read_text().splitlines() if line.startswith(section)
+    }
+    assert released
+    removed = sorted(released - set(current))
+    assert not removed, "\n".join(removed)
+
+
+def test_commands_flags_routes_and_python_names_remain() -> None:
+    assert_nothing_removed("static", interface.static())
+
+
+def test_released_policy_and_traces_load() -> None:
+    cli("policy check policy.toml")
+    assert_nothing_removed("files", interface.json_keys("files", interface.FILE_COMMANDS))
+
+
+def test_released_run_directory_opens() -> None:
+    assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
+    incidents = json.loads(cli("incidents --run run --json"))["incidents"]
+    assert [(one["resolution"], one["steps_lost"], one["bit_exact"]) for one in incidents] == [
+        ("rebuilt", 0, True)
+    ] * 2
+    assert "step 14" in cli("status run")
+    assert "SIGKILL" in cli("incidents show 2 --run run")
+    assert "promoted to rank 1 of 2" in cli("logs run")
+    cli("report run --html report.html")
+    assert "SIGKILL" in Path("report.html").read_text(encoding="utf-8")
+    cli("incidents bundle 1 --run run --out bundle.tar.gz")
+    with tarfile.open("bundle.tar.gz") as bundle:
+        assert any(name.endswith("collectives.json") for name in bundle.getnames())
+
+
+def test_released_ledger_verifies() -> None:
+    cli("guarantee verify run/ledger.sqlite")
+    standalone = [sys.executable, "-I", "-S", verify_ledger.__file__, "run/ledger.sqlite"]
+    assert subprocess.run(standalone, timeout=60).returncode == 0
+
+
+@pytest.mark.integration
+def test_controller_resumes_a_released_run_directory() -> None:
+    Path("token").touch(0o600)
+    Path("token").write_text(secrets.token_urlsafe(32))
+    saved = Path("interrupted/job.json")
+    saved.write_text(
+        json.dumps({**json.loads(saved.read_text()), "port": 0})
+    )  # the recorded port may be in use
+    line = "-m keepstep controller --bind 127.0.0.1:0 --run interrupted --token-file token train.py"
+    with subprocess.Popen([sys.executable, *line.split()]) as controller:
+        try:
+            deadline_s = time.monotonic() + interface.TIMEOUT_S
+            while not Path("interrupted/controller.json").exists():
+                assert controller.poll() is None and time.monotonic() < deadline_s
+                time.sleep(0.05)
+            assert json.loads(cli("status interrupted --json"))["job"] == "example"
+        finally:
+            controller.kill()
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("nursery")
+def test_released_script_and_settings_run_with_the_same_outputs() -> None:
+    released = read_reports(Path("run").rename("released"))
+    assert_nothing_removed("live", interface.live())
+    assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
+    current = read_reports(Path("run"))
+    for rank in (0, 1):
+        for step in range(14):  # approximate, because kernels differ between processors
+            assert current.counted(rank)[step].values == pytest.approx(
+                released.counted(rank)[step].values, rel=1e-4
+            )
