@@ -110,6 +110,8 @@ def test_state_that_the_script_never_protected_is_found(small: str, tmp_path: Pa
     assert (code, told["deterministic"], told["identical"]) == (1, True, False), said
     assert (told["first_difference"]["name"], told["first_difference"]["step"]) == ("loss", 4)
     assert "Not identical: the first difference is the reported value 'loss'" in said
+    assert [suspect["name"] for suspect in told["suspects"]] == ["forgotten"]
+    assert "suspect: `forgotten`" in said
     # The same runs of a script that reports nothing: the state itself says so, of the same step.
     calm, harmed = (
         read_record(kept / name, ignored=frozenset({"loss"})) for name in ("undisturbed-1", "with-faults")
@@ -117,6 +119,17 @@ def test_state_that_the_script_never_protected_is_found(small: str, tmp_path: Pa
     found = first_difference(calm, harmed, deaths(told["incidents"]))
     assert found is not None and found.expected != found.found
     assert (found.what, found.name, found.rank, found.step) == ("tensor", "model.weight", 0, 4)
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(300)
+def test_restart_from_the_first_step_is_not_a_success(small: str, tmp_path: Path) -> None:
+    code, result, output = prove(
+        *ONE_RANK, "--kill", "rank=0,step=5,at=gate", "--keep", str(tmp_path / "kept"), small
+    )
+    assert (code, result["identical"], result["first_difference"]) == (1, False, None), output
+    assert result["lost_progress"] and result["committed_steps_lost"] > 0
+    assert "Not recovered: the job restarted" in output
 
 
 @pytest.mark.integration
