@@ -153,7 +153,7 @@ def _results() -> Iterator[str]:
 
 
 def _incidents_are_complete() -> bool:
-    incidents = json.loads(cli("incidents --run run --json"))["incidents"]
+    incidents = json.loads(cli("incidents --run run --json"))
     return len(incidents) == 2 and all(one["state"] == "closed" and one.get("gathered") for one in incidents)
 
 

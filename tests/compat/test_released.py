@@ -50,7 +50,7 @@ def test_released_policy_and_traces_load() -> None:
 
 def test_released_run_directory_opens() -> None:
     assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
-    incidents = json.loads(cli("incidents --run run --json"))["incidents"]
+    incidents = json.loads(cli("incidents --run run --json"))
     assert [(one["resolution"], one["steps_lost"], one["bit_exact"]) for one in incidents] == [
         ("rebuilt", 0, True)
     ] * 2

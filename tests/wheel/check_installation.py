@@ -75,7 +75,7 @@ class Installation:
             time.sleep(0.05)
 
     def assert_one_exact_recovery(self, run_dir: str) -> None:
-        [incident] = json.loads(self.run(f"keepstep incidents --run {run_dir} --json"))["incidents"]
+        [incident] = json.loads(self.run(f"keepstep incidents --run {run_dir} --json"))
         assert (incident["resolution"], incident["steps_lost"], incident["bit_exact"]) == ("rebuilt", 0, True)
 
 
