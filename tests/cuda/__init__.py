@@ -1,0 +1,1 @@
+"""Tests of the CUDA and NCCL path; see README.md in this directory."""

@@ -1,0 +1,59 @@
+"""Fixtures of the CUDA lane, which is collected only when a path inside it is given to pytest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cuda import hardware
+from tests.cuda.lane import Lane
+from tests.cuda.stub import build
+
+HERE = Path(__file__).resolve().parent
+
+
+def _requested(config: pytest.Config) -> bool:
+    paths = (config.invocation_params.dir / argument for argument in config.args)
+    return any(path.resolve().is_relative_to(HERE) for path in paths)
+
+
+def pytest_ignore_collect(config: pytest.Config) -> bool | None:
+    return None if _requested(config) else True
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if _requested(config):
+        terminalreporter.write_line(hardware.describe())
+
+
+@pytest.fixture(scope="session")
+def baselines(of_session: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Set up the environment of all child processes, and yield the directory of the shared baseline runs."""
+    folder, messages = of_session / "baselines", of_session / "nccl"
+    folder.mkdir(exist_ok=True)
+    messages.mkdir(exist_ok=True)
+    variables = {"PYTHONPATH": build.prepend("PYTHONPATH", build.ROOT), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+    with pytest.MonkeyPatch.context() as patch:
+        if hardware.uses_stub():
+            variables |= build.environment(messages)
+            patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        request.getfixturevalue("nursery")  # imports torch once; must inherit these variables
+        yield folder
+
+
+@pytest.fixture
+def lane(baselines: Path, tmp_path: Path) -> Lane:
+    """Runs jobs on real GPUs or on the stub."""
+    return Lane(tmp_path, baselines)
+
+
+@pytest.fixture
+def stub(lane: Lane) -> Lane:
+    """Like `lane`, for tests that use the stub's switches or counters."""
+    if not hardware.uses_stub():
+        pytest.skip("needs the stub: set KEEPSTEP_TEST_CUDA=stub")
+    return lane

@@ -1,0 +1,152 @@
+// NCCL collectives and point-to-point operations. Reductions combine values in rank order.
+#include <c10/util/BFloat16.h>
+#include <c10/util/Half.h>
+
+#include "communicator.h"
+
+using namespace stub;
+
+namespace {
+
+constexpr int kAllRanks = -1;
+
+// Folds the values of `rank` into `output`.
+template <class T>
+void accumulate(char* output, const char* input, size_t count, ncclRedOp_t op, int rank, int size) {
+  for (size_t i = 0; i < count; i++) {
+    T& total = reinterpret_cast<T*>(output)[i];
+    T value = reinterpret_cast<const T*>(input)[i];
+    if (rank == 0) total = value;
+    else if (op == ncclProd) total = total * value;
+    else if (op == ncclMax) total = std::max(total, value);
+    else if (op == ncclMin) total = std::min(total, value);
+    else total = total + value;
+    if (op == ncclAvg && rank == size - 1) total = total / T(size);
+  }
+}
+
+struct DataType {
+  size_t bytes;
+  decltype(&accumulate<float>) reduce;
+};
+
+template <class T>
+constexpr DataType kType{sizeof(T), accumulate<T>};
+
+DataType describe(ncclDataType_t type) {
+  switch (type) {
+    case ncclInt8: return kType<int8_t>;
+    case ncclUint8: return kType<uint8_t>;
+    case ncclInt32: return kType<int32_t>;
+    case ncclUint32: return kType<uint32_t>;
+    case ncclInt64: return kType<int64_t>;
+    case ncclUint64: return kType<uint64_t>;
+    case ncclFloat16: return kType<c10::Half>;
+    case ncclBfloat16: return kType<c10::BFloat16>;
+    case ncclFloat32: return kType<float>;
+    case ncclFloat64: return kType<double>;
+    default: return {1, nullptr};  // fp8 can be moved but not reduced
+  }
+}
+
+// Every collective is one round in which each sender sends one block to each receiver.
+struct Pattern {
+  const char* name;
+  int sender = kAllRanks;
+  int receiver = kAllRanks;
+  bool scatter = false;  // the input holds one block per receiver
+  bool gather = false;   // the output holds one block per sender
+  bool reduce = false;
+  ncclRedOp_t op = ncclSum;
+};
+
+bool includes(int ranks, int rank) { return ranks == kAllRanks || ranks == rank; }
+
+ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t count, ncclDataType_t type,
+                        ncclComm_t comm, cudaStream_t stream) {
+  DataType element = describe(type);
+  if (!comm || (pattern.reduce && !element.reduce)) return ncclInvalidArgument;
+  std::string tag = pattern.name + std::to_string(comm->collectives++);
+  size_t bytes = count * element.bytes;
+  char *source = stub_host_address(input), *target = stub_host_address(output);
+  return launch(comm, stream, [=] {
+    auto sends = [&](int from, int to) { return includes(pattern.sender, from) && includes(pattern.receiver, to); };
+    for (int peer = 0; peer < comm->size; peer++)
+      if (sends(comm->rank, peer)) comm->post(tag, peer, source + (pattern.scatter ? peer * bytes : 0), bytes);
+    for (int peer = 0; peer < comm->size; peer++) {
+      if (!sends(peer, comm->rank)) continue;
+      auto fold = [&](const char* block) { element.reduce(target, block, count, pattern.op, peer, comm->size); };
+      if (pattern.reduce) comm->receive(tag, peer, bytes, fold);
+      else comm->receive_into(tag, peer, target + (pattern.gather ? peer * bytes : 0), bytes);
+    }
+    for (int peer = 0; peer < comm->size; peer++)
+      if (!sends(peer, comm->rank)) comm->await_delivery(tag, peer);
+  });
+}
+
+}  // namespace
+
+extern "C" {
+
+ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t op,
+                           ncclComm_t comm, cudaStream_t stream) {
+  return collective({.name = "allreduce", .reduce = true, .op = op}, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclReduce(const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t op, int root,
+                        ncclComm_t comm, cudaStream_t stream) {
+  Pattern pattern{.name = "reduce", .receiver = root, .reduce = true, .op = op};
+  return collective(pattern, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t op,
+                               ncclComm_t comm, cudaStream_t stream) {
+  Pattern pattern{.name = "reducescatter", .scatter = true, .reduce = true, .op = op};
+  return collective(pattern, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
+                           cudaStream_t stream) {
+  return collective({.name = "allgather", .gather = true}, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclGather(const void* input, void* output, size_t count, ncclDataType_t type, int root,
+                        ncclComm_t comm, cudaStream_t stream) {
+  return collective({.name = "gather", .receiver = root, .gather = true}, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
+                          cudaStream_t stream) {
+  return collective({.name = "alltoall", .scatter = true, .gather = true}, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDataType_t type, int root,
+                           ncclComm_t comm, cudaStream_t stream) {
+  return collective({.name = "broadcast", .sender = root}, input, output, count, type, comm, stream);
+}
+
+ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
+                       cudaStream_t stream) {
+  return ncclBroadcast(buffer, buffer, count, type, root, comm, stream);
+}
+
+// A send blocks its stream until the matching receive has run, so an exchange must be grouped.
+ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
+                      cudaStream_t stream) {
+  if (!comm) return ncclInvalidArgument;
+  std::string tag = "send" + std::to_string(comm->sends[peer]++);
+  return launch(comm, stream, [=] {
+    comm->post(tag, peer, stub_host_address(input), count * describe(type).bytes);
+    comm->await_delivery(tag, peer);
+  });
+}
+
+ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
+                      cudaStream_t stream) {
+  if (!comm) return ncclInvalidArgument;
+  std::string tag = "send" + std::to_string(comm->receives[peer]++);
+  size_t bytes = count * describe(type).bytes;
+  return launch(comm, stream, [=] { comm->receive_into(tag, peer, stub_host_address(output), bytes); });
+}
+
+}  // extern "C"

@@ -1,0 +1,222 @@
+// NCCL communicator setup, errors, abort, groups and the file transport.
+#include "communicator.h"
+
+#include <fcntl.h>
+#include <sys/mman.h>
+
+#include <cstring>
+#include <filesystem>
+#include <fstream>
+#include <mutex>
+#include <random>
+#include <set>
+#include <thread>
+
+Variable stub_collective_ms, stub_abort_waits, stub_nccl_operations;
+
+using namespace stub;
+namespace fs = std::filesystem;
+
+namespace {
+
+struct Aborted {};  // unwinds an operation and leaves its output incomplete
+
+struct Operation {
+  ncclComm_t comm;
+  cudaStream_t stream;
+  std::function<void()> body;
+};
+
+auto& mutex = immortal<std::mutex>();  // guards the list, and each communicator's tasks
+auto& communicators = immortal<std::vector<ncclComm_t>>();
+thread_local int group_depth = 0;
+thread_local std::vector<Operation> group;
+
+// Setup completes when all ranks have joined. Two ranks must not share a GPU.
+void connect_ranks(ncclComm_t comm, char gpu) try {
+  std::set<char> gpus;
+  for (int peer = 0; peer < comm->size; peer++) comm->post("init", peer, &gpu, 1);
+  for (int peer = 0; peer < comm->size; peer++)
+    comm->receive("init", peer, 1, [&](const char* other) { gpus.insert(*other); });
+  ncclResult_t expected = ncclInProgress;
+  comm->state.compare_exchange_strong(expected, std::ssize(gpus) == comm->size ? ncclSuccess : ncclInvalidUsage);
+} catch (Aborted) {
+}
+
+void execute(const Operation& operation, int64_t latency_ms) try {
+  auto due = std::chrono::steady_clock::now() + std::chrono::milliseconds(latency_ms);
+  operation.comm->await([&] { return std::chrono::steady_clock::now() >= due; });
+  operation.body();
+} catch (Aborted) {
+}
+
+// The operations of a group progress concurrently, after earlier work on any of their streams or communicators.
+void launch_group() {
+  std::lock_guard lock(mutex);
+  Tasks earlier, started;
+  for (auto& operation : group) {
+    merge(earlier, pending(operation.stream));
+    merge(earlier, operation.comm->tasks);
+  }
+  for (auto& operation : group)
+    started.push_back(start_after(earlier, std::bind(execute, operation, stub_collective_ms.load())));
+  for (auto& operation : group) {
+    append(operation.stream, started);
+    merge(operation.comm->tasks, started);
+  }
+  group.clear();
+}
+
+void drain(ncclComm_t comm) {
+  poll_until([&] {
+    std::lock_guard lock(mutex);
+    return all_done(comm->tasks);
+  });
+}
+
+}  // namespace
+
+std::string ncclComm::path(const std::string& tag, int from, int to) const {
+  return prefix + "." + tag + "." + std::to_string(from) + "to" + std::to_string(to);
+}
+
+// After an asynchronous error, operations make no progress until the communicator is aborted.
+void ncclComm::await(std::function<bool()> condition) {
+  poll_until([&] {
+    if (aborted || stub_cuda_error) throw Aborted{};
+    ncclResult_t now = state;
+    return (now == ncclSuccess || now == ncclInProgress) && condition();
+  });
+}
+
+void ncclComm::post(const std::string& tag, int peer, const char* data, size_t bytes) {
+  std::string name = path(tag, rank, peer), partial = name + ".partial";
+  std::ofstream file(partial, std::ios::binary);
+  file.write(data, bytes);
+  file.close();
+  if (!file || rename(partial.c_str(), name.c_str())) state = ncclSystemError;
+}
+
+void ncclComm::await_delivery(const std::string& tag, int peer) {
+  await([&] { return !fs::exists(path(tag, rank, peer)); });
+}
+
+// NCCL leaves mismatched sizes undefined; here they hang.
+void ncclComm::receive(const std::string& tag, int peer, size_t bytes, std::function<void(const char*)> consume) {
+  std::string name = path(tag, peer, rank);
+  await([&] { return fs::exists(name) && fs::file_size(name) == bytes; });
+  if (bytes) {
+    int file = open(name.c_str(), O_RDONLY | O_CLOEXEC);
+    void* data = mmap(nullptr, bytes, PROT_READ, MAP_PRIVATE, file, 0);
+    if (data == MAP_FAILED) throw std::system_error(errno, std::generic_category(), name);
+    close(file);
+    consume(static_cast<char*>(data));
+    munmap(data, bytes);
+  }
+  fs::remove(name);
+}
+
+void ncclComm::receive_into(const std::string& tag, int peer, char* target, size_t bytes) {
+  receive(tag, peer, bytes, [&](const char* data) { memcpy(target, data, bytes); });
+}
+
+ncclResult_t stub::launch(ncclComm_t comm, cudaStream_t stream, std::function<void()> body) {
+  if (stub_cuda_error) return ncclUnhandledCudaError;
+  if (comm->aborted || comm->state == ncclInProgress) return ncclInvalidArgument;
+  TRY(comm->state.load());
+  stub_nccl_operations++;
+  group.push_back({comm, stream, body});
+  if (!group_depth) launch_group();
+  return ncclSuccess;
+}
+
+extern "C" {
+
+// Called for every NCCL function that the stub does not define; see build.py.
+int stub_unsupported_nccl(const char* name) {
+  fprintf(stderr, "CUDA stub: %s is not implemented\n", name);
+  return ncclInternalError;
+}
+
+void stub_fail_communicators(ncclResult_t error) {
+  std::lock_guard lock(mutex);
+  for (auto comm : communicators) comm->state = error;
+}
+
+ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
+  *id = {};
+  snprintf(id->internal, sizeof id->internal, "%d-%08x", getpid(), std::random_device{}());
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* handle, int size, ncclUniqueId id, int rank, ncclConfig_t* config) {
+  if (use_context()) return ncclUnhandledCudaError;
+  if (rank < 0 || rank >= size) return ncclInvalidArgument;
+  const char* directory = getenv("CUDA_STUB_DIR");
+  if (!directory) return ncclSystemError;
+  ncclComm_t comm = *handle = new ncclComm;
+  comm->prefix = fs::path(directory) / id.internal;
+  comm->size = size;
+  comm->rank = rank;
+  {
+    std::lock_guard lock(mutex);
+    communicators.push_back(comm);
+  }
+  std::thread(connect_ranks, comm, physical_device()).detach();
+  if (config && config->blocking == 0) return ncclInProgress;
+  poll_until([&] { return comm->state != ncclInProgress; });
+  return comm->state;
+}
+
+ncclResult_t ncclCommInitRank(ncclComm_t* handle, int size, ncclUniqueId id, int rank) {
+  return ncclCommInitRankConfig(handle, size, id, rank, nullptr);
+}
+
+ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
+  if (!comm) return ncclInvalidArgument;
+  *state = comm->aborted ? ncclSuccess : comm->state.load();
+  return ncclSuccess;
+}
+
+// Ends setup and all unfinished operations on this rank. Peers are not notified.
+ncclResult_t ncclCommAbort(ncclComm_t comm) {
+  if (!comm) return ncclSuccess;  // PyTorch passes null when it aborts a communicator twice
+  comm->aborted = true;
+  if (stub_abort_waits) drain(comm);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommFinalize(ncclComm_t comm) {
+  if (comm) drain(comm);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  if (comm) drain(comm);
+  return ncclCommAbort(comm);
+}
+
+ncclResult_t ncclCommCount(ncclComm_t comm, int* size) {
+  *size = comm->size;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommUserRank(ncclComm_t comm, int* rank) {
+  *rank = comm->rank;
+  return ncclSuccess;
+}
+
+const char* ncclGetLastError(ncclComm_t) { return ""; }
+
+ncclResult_t ncclGroupStart() {
+  group_depth++;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclGroupEnd() {
+  if (!group_depth) return ncclInvalidUsage;
+  if (!--group_depth) launch_group();
+  return ncclSuccess;
+}
+
+}  // extern "C"

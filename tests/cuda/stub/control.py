@@ -1,0 +1,97 @@
+"""Fault switches and counters of the stub. All of them apply to the calling process only."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import dataclasses
+from collections.abc import Iterator
+
+import torch
+
+ECC_ERROR, ILLEGAL_ADDRESS, DEVICE_ASSERT = 214, 700, 710  # cudaError_t
+NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6  # ncclResult_t
+
+library = ctypes.CDLL(None)
+
+
+def variable(name: str) -> ctypes.c_int64:
+    """A switch or counter that stub.h declares."""
+    return ctypes.c_int64.in_dll(library, f"stub_{name}")
+
+
+def configure(
+    *, collective_ms: int = 0, copy_ms: int = 0, spin: bool = False, abort_waits: bool = False
+) -> None:
+    """Set all timing switches; without arguments, reset them.
+
+    Args:
+        collective_ms: Latency of each NCCL operation.
+        copy_ms: Latency of each copy between host and device. Exposes missing synchronization.
+        spin: Busy-wait in synchronizations, as CUDA does by default. Off to save CPU time.
+        abort_waits: An abort returns only when the communicator's operations have left their streams. It then
+            blocks behind a stuck kernel or behind a blocked operation of another communicator.
+    """
+    variable("collective_ms").value = collective_ms
+    variable("copy_ms").value = copy_ms
+    variable("spin").value = spin
+    variable("abort_waits").value = abort_waits
+
+
+def inject_cuda_error(code: int = ECC_ERROR) -> None:
+    """Make all further device work fail until the process exits."""
+    variable("cuda_error").value = code
+
+
+def inject_nccl_error(code: int = NCCL_REMOTE_ERROR) -> None:
+    """Put all existing communicators into an asynchronous error state. New communicators work."""
+    library.stub_fail_communicators(code)
+
+
+def launch_stuck_kernel() -> None:
+    """Queue a kernel that never finishes on the current stream. An NCCL abort does not end it."""
+    library.stub_launch_stuck_kernel(ctypes.c_void_p(torch.cuda.current_stream().cuda_stream))
+
+
+def gpus_with_context() -> list[int]:
+    """The GPUs on which this process has a context, numbered as without CUDA_VISIBLE_DEVICES."""
+    mask = variable("contexts").value
+    return [index for index in range(mask.bit_length()) if mask >> index & 1]
+
+
+@dataclasses.dataclass
+class Counters:
+    """What a block of code did. Waits and synchronizations count on the main and autograd threads only.
+
+    Attributes:
+        host_waits: Waits for unfinished device work, by blocking or by polling. Set `collective_ms` so that
+            collectives are still unfinished when the host waits for them.
+        synchronizations: Stream, event and device synchronizations, whether or not they had to wait.
+        host_copies: Device-to-host copies, including `.item()`.
+        host_copy_bytes: Their total size.
+        nccl_operations: Collectives, sends and receives.
+        device_bytes: Net growth of device memory.
+        pinned_bytes: Net growth of pinned host memory.
+    """
+
+    host_waits: int = 0
+    synchronizations: int = 0
+    host_copies: int = 0
+    host_copy_bytes: int = 0
+    nccl_operations: int = 0
+    device_bytes: int = 0
+    pinned_bytes: int = 0
+
+
+def totals() -> dict[str, int]:
+    """All counters since the process started."""
+    return {field.name: variable(field.name).value for field in dataclasses.fields(Counters)}
+
+
+@contextlib.contextmanager
+def count() -> Iterator[Counters]:
+    """Yield counters that are filled in when the block ends."""
+    counters, before = Counters(), totals()
+    yield counters
+    for name, value in totals().items():
+        setattr(counters, name, value - before[name])

@@ -1,0 +1,188 @@
+// Device enumeration, contexts and error state, in the runtime API, the driver API and NVML.
+#include <cuda.h>
+#include <dlfcn.h>
+
+#include <cstdio>
+#include <cstring>
+#include <sstream>
+#include <string>
+#include <utility>
+
+#include "stub.h"
+
+Variable stub_cuda_error, stub_contexts;
+
+namespace stub {
+namespace {
+
+constexpr size_t kMemoryBytes = 80ul << 30;
+thread_local int device = 0;
+thread_local cudaError_t last_error = cudaSuccess;
+
+int installed_devices() {
+  const char* value = getenv("CUDA_STUB_DEVICES");
+  return value ? atoi(value) : 8;
+}
+
+std::string uuid(int index) {
+  char text[48];
+  snprintf(text, sizeof text, "GPU-%02x000000-0000-0000-0000-000000000000", index);
+  return text;
+}
+
+// The GPU with this index or unique UUID prefix, or -1.
+int find_device(const std::string& name) {
+  std::vector<int> matches;
+  for (int index = 0; index < installed_devices(); index++)
+    if (name == std::to_string(index) || uuid(index).starts_with(name)) matches.push_back(index);
+  return matches.size() == 1 && !name.empty() ? matches[0] : -1;
+}
+
+// CUDA_VISIBLE_DEVICES is read once, at the first CUDA call. An invalid entry ends the list.
+struct Driver {
+  pid_t pid = getpid();
+  std::vector<int> visible;
+
+  Driver() {
+    if (const char* list = getenv("CUDA_VISIBLE_DEVICES")) {
+      std::istringstream names(list);
+      for (std::string name; getline(names, name, ',') && find_device(name) >= 0;)
+        visible.push_back(find_device(name));
+    } else {
+      for (int index = 0; index < installed_devices(); index++) visible.push_back(index);
+    }
+  }
+};
+
+const Driver& driver() {
+  static auto& instance = immortal<Driver>();
+  return instance;
+}
+
+cudaError_t check_device(int index) {
+  if (driver().pid != getpid()) return fail(cudaErrorInitializationError);  // forked after initialization
+  if (driver().visible.empty()) return fail(cudaErrorNoDevice);
+  if (index < 0 || index >= std::ssize(driver().visible)) return fail(cudaErrorInvalidDevice);
+  return cudaSuccess;
+}
+
+CUresult unsupported_driver_call() { return CUDA_ERROR_NOT_SUPPORTED; }
+
+}  // namespace
+
+cudaError_t fail(cudaError_t error) { return last_error = error; }
+int current_device() { return device; }
+int physical_device() { return driver().visible[device]; }
+
+cudaError_t persistent_error() {
+  return stub_cuda_error ? fail(cudaError_t(stub_cuda_error.load())) : cudaSuccess;
+}
+
+cudaError_t use_context() {
+  TRY(cudaSetDevice(device));
+  return persistent_error();
+}
+
+}  // namespace stub
+
+using namespace stub;
+
+extern "C" {
+
+// Called for every runtime function that the stub does not define; see build.py.
+int stub_unsupported_cuda(const char* name) {
+  fprintf(stderr, "CUDA stub: %s is not implemented\n", name);
+  return fail(cudaErrorNotSupported);
+}
+
+// The first call of every <<<...>>> launch. Reached only by kernels that operators.py has not replaced.
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, cudaStream_t) {
+  return stub_unsupported_cuda("launching a native kernel");
+}
+
+cudaError_t cudaGetDeviceCount(int* count) {
+  *count = driver().visible.size();
+  return check_device(0);
+}
+
+cudaError_t cudaGetDevice(int* index) {
+  *index = device;
+  return check_device(device);
+}
+
+cudaError_t cudaSetDevice(int index) {
+  TRY(check_device(index));
+  device = index;
+  stub_contexts |= int64_t{1} << physical_device();
+  return cudaSuccess;
+}
+
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
+  TRY(check_device(index));
+  *properties = {};
+  strcpy(properties->name, "Stub GPU");
+  properties->uuid.bytes[0] = properties->pciBusID = driver().visible[index];
+  properties->major = 9;
+  properties->totalGlobalMem = kMemoryBytes;
+  properties->warpSize = 32;
+  properties->multiProcessorCount = 132;
+  properties->maxThreadsPerBlock = 1024;
+  properties->maxThreadsPerMultiProcessor = 2048;
+  return cudaSuccess;
+}
+
+cudaError_t cudaMemGetInfo(size_t* free_bytes, size_t* total_bytes) {
+  *free_bytes = kMemoryBytes - stub_device_bytes;
+  *total_bytes = kMemoryBytes;
+  return use_context();
+}
+
+cudaError_t cudaRuntimeGetVersion(int* version) {
+  *version = CUDART_VERSION;
+  return cudaSuccess;
+}
+
+cudaError_t cudaDriverGetVersion(int* version) { return cudaRuntimeGetVersion(version); }
+cudaError_t cudaPeekAtLastError() { return last_error; }
+cudaError_t cudaGetLastError() { return std::exchange(last_error, cudaSuccess); }
+
+cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned, unsigned long long,
+                                             cudaDriverEntryPointQueryResult* result) {
+  *function = dlsym(RTLD_DEFAULT, name);
+  if (!*function) *function = reinterpret_cast<void*>(unsupported_driver_call);
+  if (result) *result = cudaDriverEntryPointSuccess;
+  return cudaSuccess;
+}
+
+CUresult cuDevicePrimaryCtxGetState(CUdevice index, unsigned* flags, int* active) {
+  if (check_device(index)) return CUDA_ERROR_INVALID_DEVICE;
+  *flags = 0;
+  *active = stub_contexts >> driver().visible[index] & 1;
+  return CUDA_SUCCESS;
+}
+
+CUresult cuCtxGetCurrent(CUcontext* context) {
+  *context = reinterpret_cast<CUcontext>(intptr_t{device} + 1);
+  return CUDA_SUCCESS;
+}
+
+// The part of NVML with which PyTorch counts GPUs without initializing CUDA.
+
+int nvmlInit() { return 0; }
+
+int nvmlDeviceGetCount_v2(unsigned* count) {
+  *count = installed_devices();
+  return 0;
+}
+
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, intptr_t* handle) {
+  *handle = index + 1;
+  return 0;
+}
+
+int nvmlDeviceGetUUID(intptr_t handle, char* text, unsigned length) {
+  snprintf(text, length, "%s", uuid(handle - 1).c_str());
+  return 0;
+}
+
+}  // extern "C"

@@ -1,0 +1,139 @@
+// Device memory, pinned memory and copies.
+//
+// A device pointer refers to inaccessible pages, so host code that dereferences it crashes as it would with a GPU.
+// The data is in a separate shared mapping, which the kernel does not count in RssAnon.
+#include <sys/mman.h>
+
+#include <cstring>
+#include <map>
+#include <mutex>
+
+#include "stub.h"
+
+Variable stub_copy_ms, stub_host_copies, stub_host_copy_bytes, stub_device_bytes, stub_pinned_bytes;
+
+using namespace stub;
+
+namespace {
+
+struct Allocation {
+  cudaMemoryType type = cudaMemoryTypeUnregistered;
+  char* address = nullptr;
+  char* data = nullptr;
+  size_t bytes = 0;
+  int device = cudaInvalidDeviceId;
+};
+
+auto& mutex = immortal<std::mutex>();
+auto& allocations = immortal<std::map<const void*, Allocation, std::greater<>>>();
+
+Variable& usage(cudaMemoryType type) { return type == cudaMemoryTypeDevice ? stub_device_bytes : stub_pinned_bytes; }
+
+Allocation find(const void* pointer) {
+  std::lock_guard lock(mutex);
+  auto below = allocations.lower_bound(pointer);
+  if (below == allocations.end() || pointer >= below->second.address + below->second.bytes) return {};
+  return below->second;
+}
+
+cudaError_t track(cudaMemoryType type, void* address, void* data, size_t bytes) {
+  if (address == MAP_FAILED || data == MAP_FAILED) return fail(cudaErrorMemoryAllocation);
+  std::lock_guard lock(mutex);
+  allocations[address] = {type, static_cast<char*>(address), static_cast<char*>(data), bytes, current_device()};
+  usage(type) += bytes;
+  return cudaSuccess;
+}
+
+cudaError_t untrack(cudaMemoryType type, void* pointer) {
+  std::lock_guard lock(mutex);
+  auto found = allocations.find(pointer);
+  if (found == allocations.end() || found->second.type != type) return fail(cudaErrorInvalidValue);
+  usage(type) -= found->second.bytes;
+  allocations.erase(found);
+  return cudaSuccess;
+}
+
+void* map(size_t bytes, int protection, int sharing) {
+  return mmap(nullptr, bytes, protection, sharing | MAP_ANONYMOUS, -1, 0);
+}
+
+cudaError_t release(cudaMemoryType type, void* pointer) {
+  if (!pointer) return use_context();
+  TRY(cudaDeviceSynchronize());
+  Allocation allocation = find(pointer);
+  TRY(untrack(type, pointer));
+  munmap(allocation.address, allocation.bytes);
+  if (allocation.data != allocation.address) munmap(allocation.data, allocation.bytes);
+  return cudaSuccess;
+}
+
+void enqueue(cudaStream_t stream, int64_t latency_ms, std::function<void()> body) {
+  Tasks earlier = pending(stream);
+  if (earlier.empty() && !latency_ms) return body();
+  auto delayed = [=] {
+    usleep(1000 * latency_ms);
+    body();
+  };
+  append(stream, {start_after(earlier, delayed)});
+}
+
+}  // namespace
+
+extern "C" {
+
+char* stub_host_address(const void* pointer) {
+  char* address = static_cast<char*>(const_cast<void*>(pointer));
+  Allocation allocation = find(pointer);
+  return allocation.data ? allocation.data + (address - allocation.address) : address;
+}
+
+cudaError_t cudaMalloc(void** pointer, size_t bytes) {
+  TRY(use_context());
+  *pointer = map(bytes, PROT_NONE, MAP_PRIVATE);
+  return track(cudaMemoryTypeDevice, *pointer, map(bytes, PROT_READ | PROT_WRITE, MAP_SHARED), bytes);
+}
+
+cudaError_t cudaHostAlloc(void** pointer, size_t bytes, unsigned) {
+  TRY(use_context());
+  *pointer = map(bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_POPULATE);
+  return track(cudaMemoryTypeHost, *pointer, *pointer, bytes);
+}
+
+cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
+  TRY(use_context());
+  if (find(pointer).data) return fail(cudaErrorHostMemoryAlreadyRegistered);
+  return track(cudaMemoryTypeHost, pointer, pointer, bytes);
+}
+
+cudaError_t cudaFree(void* pointer) { return release(cudaMemoryTypeDevice, pointer); }
+cudaError_t cudaFreeHost(void* pointer) { return release(cudaMemoryTypeHost, pointer); }
+cudaError_t cudaHostUnregister(void* pointer) { return untrack(cudaMemoryTypeHost, pointer); }
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* pointer) {
+  Allocation allocation = find(pointer);
+  *attributes = {};
+  attributes->type = allocation.type;
+  attributes->device = allocation.device;
+  return cudaSuccess;
+}
+
+// A copy is asynchronous only if no pageable memory is involved.
+cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
+  TRY(use_context());
+  cudaMemoryType to = find(target).type, from = find(source).type;
+  if (from == cudaMemoryTypeDevice && to != cudaMemoryTypeDevice) {
+    stub_host_copies++;
+    stub_host_copy_bytes += bytes;
+  }
+  enqueue(stream, stub_copy_ms, [=] { memmove(stub_host_address(target), stub_host_address(source), bytes); });
+  bool pageable = to == cudaMemoryTypeUnregistered || from == cudaMemoryTypeUnregistered;
+  return pageable ? block_host(pending(stream)) : cudaSuccess;
+}
+
+cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t stream) {
+  TRY(use_context());
+  enqueue(stream, 0, [=] { memset(stub_host_address(target), value, bytes); });
+  return cudaSuccess;
+}
+
+}  // extern "C"

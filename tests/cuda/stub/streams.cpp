@@ -1,0 +1,246 @@
+// Streams, events and synchronization. A stream is the set of unfinished tasks that its next task must wait for.
+#include <pthread.h>
+#include <sched.h>
+
+#include <chrono>
+#include <map>
+#include <mutex>
+#include <string_view>
+#include <thread>
+
+#include "stub.h"
+
+Variable stub_spin, stub_host_waits, stub_synchronizations;
+
+struct CUstream_st {
+  int device = 0;
+  int priority = 0;
+  stub::Tasks tasks;
+};
+
+struct CUevent_st {
+  stub::Tasks tasks;
+  double recorded_s = 0;
+};
+
+namespace stub {
+namespace {
+
+auto& mutex = immortal<std::mutex>();  // guards all streams and events
+auto& streams = immortal<std::vector<cudaStream_t>>();
+auto& default_streams = immortal<std::map<int, cudaStream_t>>();
+
+// How often this thread found each event or stream unfinished since it last queued any work.
+thread_local auto& failed_queries = immortal<std::map<void*, int>>();
+
+double now_s() {
+  return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
+}
+
+cudaStream_t new_stream(int priority) {
+  return streams.emplace_back(new CUstream_st{current_device(), priority, {}});
+}
+
+cudaStream_t resolve(cudaStream_t stream) {
+  if (stream && stream != cudaStreamLegacy) return stream;
+  auto& default_stream = default_streams[current_device()];
+  if (!default_stream) default_stream = new_stream(0);
+  return default_stream;
+}
+
+CUevent_st snapshot(cudaEvent_t event) {
+  std::lock_guard lock(mutex);
+  return *event;
+}
+
+double reached_s(const CUevent_st& event) {
+  double time_s = event.recorded_s;
+  for (auto& task : event.tasks) time_s = std::max(time_s, task->finished_s);
+  return time_s;
+}
+
+bool any_stuck(const Tasks& tasks) { return std::ranges::any_of(tasks, &Task::stuck); }
+
+// Watchdogs and other background threads can wait without delaying training.
+bool on_training_thread() {
+  char name[16];
+  pthread_getname_np(pthread_self(), name, sizeof name);
+  return gettid() == getpid() || std::string_view(name).starts_with("pt_autograd");
+}
+
+// Polling until completion, with nothing queued meanwhile, is a host wait too.
+cudaError_t query(void* handle, const Tasks& tasks) {
+  TRY(persistent_error());
+  if (!all_done(tasks)) {
+    if (on_training_thread()) failed_queries[handle]++;
+    return cudaErrorNotReady;
+  }
+  auto failed = failed_queries.extract(handle);
+  if (failed && failed.mapped() > 1) stub_host_waits++;
+  return cudaSuccess;
+}
+
+cudaError_t wait_for(const Tasks& tasks) {
+  auto over = [&] { return all_done(tasks) || stub_cuda_error; };
+  while (stub_spin && !over()) sched_yield();
+  poll_until(over);
+  return persistent_error();
+}
+
+cudaError_t synchronize(const Tasks& tasks) {
+  stub_synchronizations += on_training_thread();
+  return block_host(tasks);
+}
+
+}  // namespace
+
+bool all_done(const Tasks& tasks) {
+  return std::ranges::all_of(tasks, [](auto& task) { return task->done.load(); });
+}
+
+void merge(Tasks& into, const Tasks& tasks) {
+  for (auto& task : tasks)
+    if (std::ranges::find(into, task) == into.end()) into.push_back(task);
+  std::erase_if(into, [](auto& task) { return task->done.load(); });
+}
+
+Tasks pending(cudaStream_t stream) {
+  std::lock_guard lock(mutex);
+  Tasks tasks;
+  merge(tasks, resolve(stream)->tasks);
+  return tasks;
+}
+
+void append(cudaStream_t stream, const Tasks& tasks) {
+  failed_queries.clear();
+  std::lock_guard lock(mutex);
+  merge(resolve(stream)->tasks, tasks);
+}
+
+std::shared_ptr<Task> start_after(const Tasks& dependencies, std::function<void()> body) {
+  auto task = std::make_shared<Task>();
+  task->stuck = any_stuck(dependencies);
+  if (task->stuck) return task;
+  std::thread([=] {
+    poll_until([&] { return all_done(dependencies); });
+    if (!stub_cuda_error) body();
+    task->finished_s = now_s();
+    task->done = true;
+  }).detach();
+  return task;
+}
+
+cudaError_t block_host(const Tasks& tasks) {
+  stub_host_waits += !all_done(tasks) && on_training_thread();
+  return wait_for(tasks);
+}
+
+}  // namespace stub
+
+using namespace stub;
+
+extern "C" {
+
+// operators.py computes on the calling thread, so it must first wait for the stream. A GPU would not block the
+// host here, and the wait is not counted. Nothing can read a result behind a stuck kernel, so the host runs ahead.
+cudaError_t stub_begin_kernel(cudaStream_t stream) {
+  failed_queries.clear();
+  Tasks tasks = pending(stream);
+  return any_stuck(tasks) ? use_context() : wait_for(tasks);
+}
+
+void stub_launch_stuck_kernel(cudaStream_t stream) {
+  auto task = std::make_shared<Task>();
+  task->stuck = true;
+  append(stream, {task});
+}
+
+cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  *least = 0;
+  *greatest = -3;
+  return cudaSuccess;
+}
+
+// All of PyTorch's streams are nonblocking: they do not synchronize with the default stream.
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, int priority) {
+  TRY(use_context());
+  if (flags != cudaStreamNonBlocking) return fail(cudaErrorNotSupported);
+  std::lock_guard lock(mutex);
+  *stream = new_stream(priority);
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
+  std::lock_guard lock(mutex);
+  *priority = resolve(stream)->priority;
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamQuery(cudaStream_t stream) { return query(stream, pending(stream)); }
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return synchronize(pending(stream)); }
+
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  TRY(use_context());
+  append(stream, snapshot(event).tasks);
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceSynchronize() {
+  Tasks tasks;
+  {
+    std::lock_guard lock(mutex);
+    for (auto stream : streams)
+      if (stream->device == current_device()) merge(tasks, stream->tasks);
+  }
+  return synchronize(tasks);
+}
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  TRY(use_context());
+  *event = new CUevent_st;
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete event;
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  TRY(use_context());
+  Tasks tasks = pending(stream);
+  std::lock_guard lock(mutex);
+  *event = {tasks, now_s()};
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
+  return cudaEventRecord(event, stream);
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t event) { return query(event, snapshot(event).tasks); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return synchronize(snapshot(event).tasks); }
+
+cudaError_t cudaEventElapsedTime(float* elapsed_ms, cudaEvent_t start, cudaEvent_t end) {
+  TRY(use_context());
+  CUevent_st first = snapshot(start), last = snapshot(end);
+  if (!all_done(first.tasks) || !all_done(last.tasks)) return cudaErrorNotReady;
+  *elapsed_ms = 1e3 * (reached_s(last) - reached_s(first));
+  return cudaSuccess;
+}
+
+// Graph capture is not implemented, so no stream is ever capturing.
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
+  *status = cudaStreamCaptureStatusNone;
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status, unsigned long long*,
+                                     cudaGraph_t*, const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
+  return cudaStreamIsCapturing(stream, status);
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+
+}  // extern "C"

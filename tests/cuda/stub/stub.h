@@ -1,0 +1,66 @@
+// Declarations shared by the parts of the CUDA and NCCL stub.
+#pragma once
+
+#include <cuda_runtime_api.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <atomic>
+#include <functional>
+#include <memory>
+#include <vector>
+
+// Switches and counters. control.py documents them and accesses them by name.
+using Variable = std::atomic<int64_t>;
+extern "C" {
+extern Variable stub_collective_ms, stub_copy_ms, stub_spin, stub_abort_waits, stub_cuda_error;
+extern Variable stub_host_waits, stub_synchronizations, stub_host_copies, stub_host_copy_bytes;
+extern Variable stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
+
+// The address at which the stub can access device memory. Host pointers are returned unchanged.
+char* stub_host_address(const void* pointer);
+}
+
+// Returns from the calling function if `call` fails.
+#define TRY(call)                          \
+  do {                                     \
+    if (auto error = (call)) return error; \
+  } while (0)
+
+namespace stub {
+
+// Process-wide state is never destroyed, because detached threads may use it during exit.
+template <class T>
+T& immortal() {
+  return *new T;
+}
+
+// Like the real libraries, the stub has no deadlines of its own.
+template <class Condition>
+void poll_until(Condition condition) {
+  for (int pause_us = 50; !condition(); pause_us = std::min(2 * pause_us, 4000)) usleep(pause_us);
+}
+
+// devices.cpp
+cudaError_t fail(cudaError_t error);  // records the error for cudaGetLastError
+cudaError_t use_context();            // creates the current device's context and reports persistent errors
+cudaError_t persistent_error();
+int current_device();
+int physical_device();  // of the current device, before CUDA_VISIBLE_DEVICES is applied
+
+// streams.cpp
+struct Task {
+  std::atomic<bool> done{false};
+  bool stuck = false;  // is, or is queued behind, a kernel that never finishes
+  double finished_s = 0;
+};
+using Tasks = std::vector<std::shared_ptr<Task>>;
+
+bool all_done(const Tasks& tasks);
+void merge(Tasks& into, const Tasks& tasks);  // keeps unfinished tasks only
+Tasks pending(cudaStream_t stream);
+std::shared_ptr<Task> start_after(const Tasks& dependencies, std::function<void()> body);
+void append(cudaStream_t stream, const Tasks& tasks);
+cudaError_t block_host(const Tasks& tasks);
+
+}  // namespace stub

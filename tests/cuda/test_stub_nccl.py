@@ -1,0 +1,205 @@
+"""The stub behaves like NCCL under plain PyTorch. Each case runs on two ranks."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from tests.cuda.lane import TIMEOUT_S, Lane, command_line
+from tests.cuda.stub import control
+
+BLOCKED_S = 0.3  # how long an operation is watched that must not complete
+SUCCESS, INVALID_ARGUMENT, IN_PROGRESS = 0, 4, 7  # ncclResult_t
+WITHOUT_WATCHDOG = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
+}
+
+
+def connect(device: int | None = None) -> int:
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank if device is None else device)
+    dist.init_process_group("nccl", store=dist.FileStore(os.environ["TEST_STORE"]), rank=rank, world_size=2)
+    dist.all_reduce(cuda(0))
+    torch.cuda.synchronize()
+    return rank
+
+
+def cuda(*values: float, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    return torch.tensor(values, device="cuda", dtype=dtype)
+
+
+def stays_blocked(work: dist.Work) -> bool:
+    time.sleep(BLOCKED_S)
+    return not work.is_completed()
+
+
+def reductions() -> None:
+    rank, ops = connect(), dist.ReduceOp
+    for dtype in (torch.bfloat16, torch.float16, torch.float32, torch.float64, torch.uint8, torch.int64):
+        for op, expected in ((ops.SUM, 8), (ops.AVG, 4), (ops.PRODUCT, 15), (ops.MIN, 3), (ops.MAX, 5)):
+            dist.all_reduce(tensor := cuda(0, 3 + 2 * rank, dtype=dtype), op)
+            assert tensor.tolist() == [0, expected], (dtype, op, tensor)
+    dist.reduce(tensor := cuda(1 + rank), dst=1)
+    assert tensor.item() == [1, 3][rank]
+    dist.reduce_scatter_single(tensor, cuda(1 + rank, 10 + rank))
+    assert tensor.item() == [3, 21][rank]
+    dist.destroy_process_group()
+
+
+def data_movement() -> None:
+    rank = connect()
+    dist.broadcast(pair := cuda(rank, 7), src=1)
+    assert pair.tolist() == [1, 7]
+    dist.all_gather_single(pair, cuda(4 + rank))
+    assert pair.tolist() == [4, 5]
+    dist.all_to_all_single(pair, cuda(rank, 10 + rank))
+    assert pair.tolist() == [10 * rank, 10 * rank + 1]
+    dist.gather_single(cuda(8 + rank), pair if rank else None, dst=1)
+    assert pair.tolist() == [[0, 1], [8, 9]][rank]
+    exchange = [dist.P2POp(dist.isend, cuda(rank, 2), 1 - rank), dist.P2POp(dist.irecv, pair, 1 - rank)]
+    for work in dist.batch_isend_irecv(exchange):
+        work.wait()
+    assert pair.tolist() == [1 - rank, 2]
+    dist.destroy_process_group()
+
+
+def ranks_cannot_share_a_gpu() -> None:
+    with pytest.raises(dist.DistBackendError, match="invalid usage"):
+        connect(device=0)
+
+
+def an_ungrouped_exchange_deadlocks() -> None:
+    peer = 1 - connect()
+    works = [dist.isend(cuda(1), peer), dist.irecv(cuda(0), peer)]
+    assert all(map(stays_blocked, works))
+    dist.barrier()
+    dist.group.WORLD.abort()
+
+
+def only_host_waits_are_counted() -> None:
+    connect()
+    tensor = cuda(1)
+    control.configure(collective_ms=1000)
+    with control.count() as ordered:
+        dist.all_reduce(tensor, async_op=True).wait()
+        assert not torch.cuda.current_stream().query()
+        tensor += 1
+    with control.count() as polled:
+        work = dist.all_reduce(tensor, async_op=True)
+        while not work.is_completed():
+            time.sleep(0.001)
+    assert ordered == control.Counters(nccl_operations=1), ordered
+    assert polled == control.Counters(nccl_operations=1, host_waits=1), polled
+    assert tensor.item() == 6
+    dist.destroy_process_group()
+
+
+def abort_ends_the_wait_for_a_dead_peer() -> None:
+    if connect() == 1:
+        os._exit(0)
+    work = dist.all_gather_single(output := cuda(-1, -1), cuda(5), async_op=True)
+    assert stays_blocked(work)
+    dist.group.WORLD.abort()
+    work.wait()  # PyTorch reports no error, although the output is incomplete
+    assert output[1].item() == -1
+
+
+def abort_can_block_behind_another_communicator() -> None:
+    rank, second = connect(), dist.new_group()
+    dist.barrier(second)
+    if rank == 1:
+        os._exit(0)
+    control.configure(abort_waits=True)
+    dist.all_reduce(tensor := cuda(1))
+    dist.all_reduce(tensor, group=second)
+    aborting = threading.Thread(target=second.abort)
+    aborting.start()
+    aborting.join(BLOCKED_S)
+    assert aborting.is_alive()
+    dist.group.WORLD.abort()
+    aborting.join()
+
+
+def an_asynchronous_error_needs_an_abort() -> None:
+    if connect() == 1:
+        os._exit(0)
+    work = dist.all_reduce(cuda(1), async_op=True)
+    work.wait()
+    control.inject_nccl_error()
+    assert work.is_completed() and not torch.cuda.current_stream().query()
+    with pytest.raises(dist.DistBackendError, match="remote process exited"):
+        work.wait()
+    dist.group.WORLD.abort()
+    torch.cuda.synchronize()
+
+
+class UniqueId(ctypes.Structure):
+    _fields_ = (("internal", ctypes.c_char * 128),)
+
+
+def nonblocking_setup_waits_for_all_ranks() -> None:
+    """Uses the C API, because PyTorch does not expose a communicator until it is ready."""
+    nccl, unique = control.library, UniqueId()
+    nonblocking = ctypes.create_string_buffer(256)  # an ncclConfig_t with blocking = 0
+
+    def join(rank: int) -> ctypes.c_void_p:
+        torch.cuda.set_device(rank)
+        comm = ctypes.c_void_p()
+        assert nccl.ncclCommInitRankConfig(ctypes.byref(comm), 2, unique, rank, nonblocking) == IN_PROGRESS
+        return comm
+
+    def state(comm: ctypes.c_void_p) -> int:
+        time.sleep(BLOCKED_S)
+        nccl.ncclCommGetAsyncError(comm, ctypes.byref(result := ctypes.c_int()))
+        return result.value
+
+    nccl.ncclGetUniqueId(ctypes.byref(unique))
+    first = join(0)
+    assert state(first) == IN_PROGRESS
+    assert nccl.ncclSend(None, ctypes.c_size_t(0), 0, 1, first, None) == INVALID_ARGUMENT
+    join(1)
+    assert any(state(first) == SUCCESS for _ in range(100))
+    nccl.ncclGetUniqueId(ctypes.byref(unique))
+    assert nccl.ncclCommAbort(join(0)) == SUCCESS
+
+
+@pytest.mark.parametrize("case", [reductions, data_movement, ranks_cannot_share_a_gpu])
+def test_collective_semantics(lane: Lane, case: Callable[[], None]) -> None:
+    lane.spawn(case, ranks=2)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        an_ungrouped_exchange_deadlocks,
+        only_host_waits_are_counted,
+        abort_ends_the_wait_for_a_dead_peer,
+        abort_can_block_behind_another_communicator,
+        an_asynchronous_error_needs_an_abort,
+    ],
+)
+def test_blocking_and_errors(stub: Lane, case: Callable[[], None]) -> None:
+    stub.spawn(case, ranks=2, **WITHOUT_WATCHDOG)
+
+
+def test_nonblocking_setup(stub: Lane) -> None:
+    stub.spawn(nonblocking_setup_waits_for_all_ranks)
+
+
+def test_pipeline_trains_under_torchrun(lane: Lane) -> None:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    command = [*torchrun, "--nproc-per-node", "4", *command_line("--parallel pp --steps 3")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "rank 3 finished on cuda:3" in done.stdout

@@ -1,0 +1,50 @@
+"""Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION [PACKAGE ...]`.
+
+Everything else is pinned by constraints.txt. Keepstep itself is not installed, so several checkouts can share one
+environment through PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import subprocess
+import sys
+import tomllib
+import venv
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+TEST_TOOLS = ("hypothesis", "numpy", "pytest", "pytest-timeout", "pytest-xdist")
+UNPINNED = re.compile(r"(torch|setuptools)[=<>]")  # some PyTorch releases cap setuptools
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("version")
+    parser.add_argument("packages", nargs="*")
+    args = parser.parse_args()
+
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    requirements = [line for line in project["dependencies"] if not UNPINNED.match(line)]
+    requirements += [f"torch=={args.version}", *TEST_TOOLS, *args.packages]
+    pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not UNPINNED.match(line)]
+
+    stamp, wanted = args.directory / ".installed", "\n".join([*requirements, *pins])
+    if stamp.exists() and stamp.read_text() == wanted:
+        return 0
+    if not (args.directory / "bin" / "pip").exists():
+        venv.create(args.directory, with_pip=True, symlinks=True)
+    constraints = args.directory / "constraints.txt"
+    constraints.write_text("\n".join(pins))
+    print(f"Installing torch {args.version} into {args.directory}", flush=True)
+    pip = [args.directory / "bin" / "python", "-m", "pip", "--disable-pip-version-check"]
+    status = subprocess.call([*pip, "install", "-q", "--no-compile", "-c", constraints, *requirements])
+    if status == 0:
+        stamp.write_text(wanted)
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
