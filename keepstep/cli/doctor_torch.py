@@ -46,7 +46,7 @@ class TorchLook:
             answer: dict[str, Any] = json.loads(out.splitlines()[-1])
         except (ValueError, IndexError):
             last = (err.strip().splitlines() or [f"exit code {self._process.returncode}"])[-1]
-            yield Check("torch", "failed", f"cannot be used: {last[:300]}", "pip install 'torch>=2.13,<2.14'")
+            yield Check("torch", "failed", f"cannot be used: {last[:300]}", "pip install 'torch>=2.11,<2.15'")
             return
         yield from _judge(answer)
 
@@ -60,7 +60,7 @@ class TorchLook:
 def _judge(answer: dict[str, Any]) -> Iterator[Check]:
     cuda = f", CUDA {answer['cuda']}" if answer["cuda"] else ", without CUDA"
     found = f"PyTorch {answer['torch']}{cuda}"
-    known = str(answer["torch"]).startswith(f"{answer['supported']}.")
+    known = any(str(answer["torch"]).startswith(f"{release}.") for release in answer["supported_releases"])
     cure = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
     yield Check("torch", "ok" if known else "warning", found, cure)
     if not answer["gloo"]:
@@ -71,5 +71,6 @@ def _judge(answer: dict[str, Any]) -> Iterator[Check]:
         yield Check("torch's own pieces", "ok", f"all {count} that protection leans on are there and work")
     for piece in missing:
         what = f"{piece['name']} {piece['detail']} (for {piece['purpose']})"
-        cure = f"jobs train unprotected with this PyTorch: install torch=={answer['supported']}.*"
+        effect = answer["optional_features"].get(piece["purpose"], "jobs train unprotected")
+        cure = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
         yield Check("torch's own pieces", "failed", what, cure)

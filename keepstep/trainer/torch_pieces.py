@@ -1,8 +1,8 @@
 """The pieces of PyTorch that protection leans on and PyTorch promises nobody: one list, each checked by name.
 
 `missing()` is cheap and done by `keepstep.init`; `try_out()` uses them for real, in a world of one rank
-(`keepstep doctor`, or `python -m keepstep.trainer.torch_pieces`). A missing piece switches protection off,
-never training: nothing here imports what may be missing.
+(`keepstep doctor`, or `python -m keepstep.trainer.torch_pieces`). A missing piece disables its feature if that is
+in OPTIONAL_FEATURES, and all protection otherwise. Training always continues: nothing here imports what may be missing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-SUPPORTED = "2.13"
+SUPPORTED = "2.13"  # the recommended release
+SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14")
+
+
+def release() -> str:
+    """The major and minor version of the installed PyTorch."""
+    return ".".join(torch.__version__.split(".")[:2])
+
+
+BEFORE_2_13 = release() in ("2.11", "2.12")
 
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _MESH = "torch.distributed.device_mesh.DeviceMesh"
@@ -34,6 +43,13 @@ RERANK = "turning a hot spare into another rank"
 GATE = "the gate before optimizer.step()"
 LOADERS = "loader workers that die"
 REDO = "serving a step again"
+FSDP_RESET = "resetting FSDP2 after a lost step"
+
+# Features that a job can be protected without, and the effect of disabling each.
+OPTIONAL_FEATURES = {
+    FSDP_RESET: "jobs that use FSDP2 train unprotected",
+    RERANK: "spares stay warm despite symmetric=True",
+}
 
 # Dotted name -> what for. A name that cannot be reached is missing.
 PIECES: dict[str, str] = {
@@ -67,9 +83,10 @@ PIECES: dict[str, str] = {
     "torch.optim.optimizer.register_optimizer_step_pre_hook": GATE,
     "torch.amp.GradScaler": GATE,
     "torch.nn.parallel.DistributedDataParallel._update_process_group": RESET,
-    f"{_DIST}.fsdp.FSDPModule._get_fsdp_state": RESET,
-    f"{_DIST}.fsdp.FSDPModule.reset_iter_state": RESET,
-    f"{_FSDP}._fsdp_param.FSDPParam": RESET,
+    f"{_DIST}.fsdp.FSDPModule": RESET,
+    f"{_DIST}.fsdp.FSDPModule._get_fsdp_state": FSDP_RESET,
+    f"{_DIST}.fsdp.FSDPModule.reset_iter_state": FSDP_RESET,
+    f"{_FSDP}._fsdp_param.FSDPParam": FSDP_RESET,
     f"{_DIST}._composable_state._module_state_mapping": RESET,
     "torch.nn.modules.module.register_module_module_registration_hook": RESET,
     "torch.nn.Module._call_impl": RESET,
@@ -102,6 +119,16 @@ PIECES: dict[str, str] = {
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._reset": LOADERS,
 }
 
+# What PyTorch 2.11 and 2.12 offer instead.
+_PREDECESSORS = {
+    f"{_DIST}.ProcessGroup.all_gather_single": f"{_DIST}.ProcessGroup._allgather_base",
+    f"{_DIST}.ProcessGroup.reduce_scatter_single": f"{_DIST}.ProcessGroup._reduce_scatter_base",
+    f"{_DIST}.ProcessGroup.all_to_all_single": f"{_DIST}.ProcessGroup.alltoall_base",
+    f"{_DIST}.fsdp.FSDPModule.reset_iter_state": f"{_FSDP}._fsdp_param_group.FSDPParamGroup.finalize_backward",
+}
+if BEFORE_2_13:
+    PIECES = {_PREDECESSORS.get(name, name): purpose for name, purpose in PIECES.items()}
+
 # What only a living object has: no name leads there, `try_out` makes one of each kind and looks.
 OF_OBJECTS: dict[str, str] = {
     "DeviceMesh._rank": RERANK,
@@ -109,16 +136,17 @@ OF_OBJECTS: dict[str, str] = {
     "DeviceMesh._rank_map": RERANK,
     "DeviceMesh._coordinate_on_dim": RERANK,
     "DistributedDataParallel._comm_hooks": REDO,
-    "FSDPState._is_root": RESET,
-    "FSDPState._fsdp_param_groups": RESET,
-    "FSDPParam.unsharded_accumulated_grad": RESET,
-    "FSDPParam._unsharded_param": RESET,
+    "FSDPState._is_root": FSDP_RESET,
+    "FSDPParam.unsharded_accumulated_grad": FSDP_RESET,
+    "FSDPParam._unsharded_param": FSDP_RESET,
     "GradScaler._per_optimizer_states": GATE,
     "Module._buffers": REDO,
     "Module._forward_hooks": RESET,
     "Module._forward_hooks_always_called": RESET,
     "Module._forward_hooks_with_kwargs": RESET,
     "Module._non_persistent_buffers_set": REDO,
+    "Join._enable": GATE,
+    "Optimizer._optimizer_step_pre_hooks": GATE,
     "Optimizer.step._wrapped_by_lr_sched": GATE,
     "DataLoader._iterator": LOADERS,
     "DataLoaderIter._index_sampler": REDO,
@@ -161,13 +189,26 @@ def missing() -> list[Missing]:
     return found
 
 
+def unavailable(feature: str) -> str | None:
+    """Why one of OPTIONAL_FEATURES is disabled, or None if it works."""
+    pieces = [piece for piece in missing() if piece.purpose == feature]
+    return f"{OPTIONAL_FEATURES[feature]}: {explain(pieces)}" if pieces else None
+
+
+def supports_hot_spares() -> bool:
+    """Whether a spare can change its rank. Prints a notice if not."""
+    if reason := unavailable(RERANK):
+        sys.stderr.write(f"keepstep: {reason}\n")
+    return reason is None
+
+
 def explain(pieces: list[Missing]) -> str:
     """One line: what is missing, what it is for, and which PyTorch to take."""
     first = pieces[0]
     more = f", and {len(pieces) - 1} more" if len(pieces) > 1 else ""
-    cure = f"this Keepstep needs PyTorch {SUPPORTED}"
-    if torch.__version__.startswith(f"{SUPPORTED}."):
-        cure = f"something changed this PyTorch: install torch=={SUPPORTED}.* anew"
+    cure = f"this Keepstep needs PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
+    if release() in SUPPORTED_RELEASES:
+        cure = f"something changed this PyTorch: install torch=={release()}.* anew"
     return f"PyTorch {torch.__version__}: {first.name} {first.detail} (for {first.purpose}){more}; {cure}"
 
 
@@ -203,7 +244,7 @@ def try_out() -> list[Missing]:
         "a ProcessGroup made in Python": (GROUPS, _use_group),
         "DistributedDataParallel on it": (RESET, _use_ddp),
         "a DeviceMesh and its coordinates": (SHARDS, _use_mesh),
-        "fully_shard and its state": (RESET, _use_fsdp),
+        "fully_shard and its state": (FSDP_RESET, _use_fsdp),
         "a GradScaler's memory": (GATE, _use_scaler),
         "a scheduler's mark on its optimizer": (GATE, _use_scheduler),
         "a pipeline schedule's losses": (RESET, _use_pipeline),
@@ -287,6 +328,7 @@ def _use_ddp() -> None:
     buckets.hand_over([model])
     model(torch.ones(1, 2)).sum().backward()
     resets.reset([model])
+    _look_at("Join", model.join())
 
 
 def _use_mesh() -> None:
@@ -304,7 +346,7 @@ def _use_fsdp() -> None:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
-    from keepstep.trainer.adapters import resets, shard, wrappers
+    from keepstep.trainer.adapters import legacy_fsdp, resets, shard, wrappers
 
     model: Any = torch.nn.Linear(2, 2)
     fully_shard(model, mesh=init_device_mesh("cpu", (1,), mesh_dim_names=("shard",)))
@@ -314,7 +356,7 @@ def _use_fsdp() -> None:
     resets.reset([model])
     state = model._get_fsdp_state()
     _look_at("FSDPState", state)
-    _look_at("FSDPParam", state._fsdp_param_groups[0].fsdp_params[0])
+    _look_at("FSDPParam", legacy_fsdp.parameter_groups(state)[0].fsdp_params[0])
     if "shard 0 of 1" not in shard.describe({"weight": model.weight}):
         raise RuntimeError("where a sharded parameter lies was not found")
 
@@ -328,6 +370,7 @@ def _use_scaler() -> None:
 def _use_scheduler() -> None:
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    _look_at("Optimizer", optimizer)
     _look_at("Optimizer.step", optimizer.step)
 
 
@@ -353,6 +396,8 @@ def main() -> int:
     answer = {
         "torch": torch.__version__,
         "supported": SUPPORTED,
+        "supported_releases": SUPPORTED_RELEASES,
+        "optional_features": OPTIONAL_FEATURES,
         "cuda": torch.version.cuda,
         "gpus": gpus,
         "gloo": dist.is_gloo_available(),

@@ -19,12 +19,20 @@ from typing import Any, Protocol
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp._fully_shard._fsdp_common import DataParallelMeshInfo, DDPMeshInfo, FSDPMeshInfo
 from torch.distributed.tensor import DTensor
-from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
 from keepstep.errors import UsageError
+from keepstep.trainer import torch_pieces
 from keepstep.trainer.adapters.samplers import sharding_samplers
+
+_UNAVAILABLE = torch_pieces.unavailable(torch_pieces.RERANK)
+if not _UNAVAILABLE:
+    from torch.distributed.fsdp._fully_shard._fsdp_common import (
+        DataParallelMeshInfo,
+        DDPMeshInfo,
+        FSDPMeshInfo,
+    )
+    from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
 
 class ElasticGroup(Protocol):
@@ -42,6 +50,8 @@ class Reranker:
     def __init__(self, groups: Sequence[ElasticGroup], modules: Iterable[nn.Module] = ()) -> None:
         """`modules`: what the spare built; the local shapes of its sharded parameters are compared."""
         self._groups = list(groups)
+        if _UNAVAILABLE:  # a spare can still take the rank that it was built as
+            return
         objects = gc.get_objects()  # `type`, since isinstance wakes up lazy modules and proxies
         self._meshes = [found for found in objects if issubclass(type(found), DeviceMesh)]
         self._mesh_infos = [found for found in objects if issubclass(type(found), DataParallelMeshInfo)]
@@ -84,6 +94,8 @@ class Reranker:
     # ---- groups ---------------------------------------------------------------------------------
 
     def _moves(self, old: int, new: int) -> list[tuple[ElasticGroup, list[int]]]:
+        if _UNAVAILABLE:
+            raise UsageError(_UNAVAILABLE)
         return [(group, self._ranks_after(group.ranks, old, new)) for group in self._groups]
 
     def _ranks_after(self, ranks: list[int], old: int, new: int) -> list[int]:

@@ -13,7 +13,9 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.trainer.adapters.wrappers import find_wrappers
+from keepstep.trainer import torch_pieces
+from keepstep.trainer.adapters import legacy_fsdp
+from keepstep.trainer.adapters.wrappers import find_wrappers, with_built
 
 
 def reset(modules: Iterable[nn.Module]) -> None:
@@ -41,14 +43,24 @@ def _reset_fsdp(root: FSDPModule) -> None:
     state = root._get_fsdp_state()
     if not state._is_root:
         return  # None: never ran, so there is nothing to forget. False: a part of a model whose root is found, too
-    root.reset_iter_state()
-    # What the public method forgets (torch 2.13): gradients of the lost step on unsharded parameters.
+    if torch_pieces.BEFORE_2_13:
+        legacy_fsdp.reset_iteration(state)
+    else:
+        root.reset_iter_state()
+    # Neither clears the gradients of the lost step on unsharded parameters.
     assert isinstance(root, nn.Module)
     for module in root.modules():
         if not isinstance(module, FSDPModule):
             continue
-        for group in module._get_fsdp_state()._fsdp_param_groups:
+        for group in legacy_fsdp.parameter_groups(module._get_fsdp_state()):
             for parameter in group.fsdp_params:
                 parameter.unsharded_accumulated_grad = None
                 if hasattr(parameter, "_unsharded_param"):
                     parameter._unsharded_param.grad = None
+
+
+def obstacle() -> str | None:
+    """Why this PyTorch cannot reset the wrappers that the script has built, or None."""
+    if any(isinstance(module, FSDPModule) for module in with_built()):
+        return torch_pieces.unavailable(torch_pieces.FSDP_RESET)
+    return None

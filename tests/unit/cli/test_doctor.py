@@ -248,13 +248,17 @@ def test_the_command_ends_within_its_time_and_tells_all_as_json(tmp_path: Path) 
 
 
 def test_another_pytorch_is_a_warning_with_the_one_to_take(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = {"torch": "2.14.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
+    answer = {"torch": "2.15.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
+    answer["supported_releases"] = torch_pieces.SUPPORTED_RELEASES
+    assert next(doctor_torch._judge(answer | {"torch": "2.11.0"})).outcome == "ok"
     check = next(doctor_torch._judge(answer))
-    assert (check.outcome, check.found) == ("warning", "PyTorch 2.14.1, without CUDA")
+    assert (check.outcome, check.found) == ("warning", "PyTorch 2.15.1, without CUDA")
     assert "torch==2.13.*" in check.cure
-    monkeypatch.setattr(torch, "__version__", "2.14.1")
+    monkeypatch.setattr(torch, "__version__", "2.15.1")
     line = torch_pieces.explain([torch_pieces.Missing("torch.thing", torch_pieces.GATE, "is missing")])
-    assert line.startswith("PyTorch 2.14.1: torch.thing is missing") and line.endswith("needs PyTorch 2.13")
+    assert line.startswith("PyTorch 2.15.1: torch.thing is missing") and line.endswith(
+        "needs PyTorch 2.11 to 2.14"
+    )
 
 
 def test_a_pytorch_that_lacks_a_piece_is_told_by_the_piece_s_name(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ TRAINER = Path(torch_pieces.__file__).parent
 # Private names of others that the trainer uses: Python's, numpy's, and those of Keepstep's own modules.
 NOT_TORCHS = {
     *("_DummyThread", "_config", "_exit", "_fields", "_inst", "_reader", "_registry", "_run_exitfuncs"),
-    *("_run_module_as_main", "_bit_generator", "_rand"),
+    *("_run_module_as_main", "_bit_generator", "_rand", "_getframe", "_Environ"),
     *("_inheriting", "_keepstep", "_reduce"),
 }
 # Marks that PyTorch leaves on some objects only: where they are not, there is nothing to look at.
@@ -83,11 +83,12 @@ def test_every_private_name_of_torch_that_the_trainer_uses_stands_in_a_list() ->
     used = {
         path.name: private_names_of_others(ast.parse(path.read_text())) - NOT_TORCHS - SELDOM
         for path in TRAINER.rglob("*.py")
-        if path.name != "torch_pieces.py"  # it tries them out
+        # The first tries them out; the second is tied to past releases, which no longer change.
+        if path.name not in ("torch_pieces.py", "legacy_fsdp.py")
     }
     assert "_get_backend" in used["buckets.py"] and "_send_idx" in used["data.py"]
     unlisted = {name: sorted(found - known) for name, found in used.items() if found - known}
-    assert not unlisted, "name them in torch_pieces.PIECES, or in OF_OBJECTS and try them out"
+    assert not unlisted, f"name them in torch_pieces.PIECES, or in OF_OBJECTS and try them out: {unlisted}"
 
 
 def test_a_missing_piece_and_a_changed_signature_are_both_found() -> None:
