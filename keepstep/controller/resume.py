@@ -105,7 +105,9 @@ def is_over(ledger: Ledger) -> bool:
 def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
     try:
         raw: Any = json.loads(run_dir.job_file.read_text())
-        spec = from_json(raw["spec"])
+        # Settings added since the file was written take their defaults.
+        required = {name: raw["spec"][name] for name in ("job", "script", "world_size")}
+        spec = from_json({**as_json(JobSpec(args=(), **required)), **raw["spec"]})
         if not isinstance(spec, JobSpec):
             raise WireError("it describes no job")
         return spec, str(raw["host"]), int(raw["port"])

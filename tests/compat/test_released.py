@@ -54,7 +54,7 @@ def test_released_run_directory_opens() -> None:
     assert [(one["resolution"], one["steps_lost"], one["bit_exact"]) for one in incidents] == [
         ("rebuilt", 0, True)
     ] * 2
-    assert "step 14" in cli("status run")
+    assert "example  finished" in cli("status run")
     assert "SIGKILL" in cli("incidents show 2 --run run")
     assert "promoted to rank 1 of 2" in cli("logs run")
     cli("report run --html report.html")
