@@ -5,6 +5,10 @@ RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
 SOAK_KILLS ?= 50
 FUZZ_INPUTS ?= 1000000
+CUDA_VENV ?= build/venv-cuda
+CUDA_TORCH := 2.14.1
+CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
+TORCH_VENV ?= build/venv-torch-$(TORCH)
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control peers
 
 # Debian and Ubuntu keep a part of Python's own venv in a package. Whoever may install it is not asked to.
@@ -16,13 +20,15 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Set in many containers; hundreds of processes would each compile all of Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv demo test test-wheel check format soak fuzz bench clean
+.PHONY: help venv demo test test-wheel test-cuda test-torch check format soak fuzz bench clean
 
 help:
 	@echo "make venv    the environment in $(VENV), from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
 	@echo "make test    the whole suite"
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
+	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
+	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, format, mypy, import arrows"
 	@echo "make soak    $(SOAK_KILLS) random kills (SOAK_KILLS=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) damaged or invented messages for the decoder (FUZZ_INPUTS=n)"
@@ -49,6 +55,16 @@ test: venv
 # --confcutdir keeps tests/conftest.py, and with it tests/thrift, out of this stage.
 test-wheel: venv
 	$(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
+
+test-cuda:
+	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS)
+	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5
+
+test-torch:
+	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))
+	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
+	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
+	  tests/torch_versions/check_recovery.py tests/unit/trainer/test_resets.py tests/unit/trainer/test_torch_pieces.py
 
 check: venv
 	$(RUN)/ruff check .
