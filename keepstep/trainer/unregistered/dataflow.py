@@ -7,6 +7,7 @@ any object, and `name[]` for the other items of a container. Aliases are not tra
 from __future__ import annotations
 
 import ast
+import inspect
 import linecache
 import re
 from collections import defaultdict
@@ -21,9 +22,12 @@ LOGGING = re.compile(
 )
 PURE = re.compile(r"float|int|str|len|sum|min|max|abs|round|mean|exp|item|detach|cpu|tolist|format|dumps|get")
 ACCUMULATING = re.compile(r"append|extend|update|add")
-OVERWRITING = re.compile(r"(manual_)?seed|set_?state|seek|clear|fill|(copy|zero|fill|normal|uniform|random)_")
+OVERWRITING = re.compile(
+    r"(manual_)?seed|set_?state|load_state_dict|seek|clear|fill|(copy|zero|fill|normal|uniform|random)_"
+)
 OVERWRITING_FIRST_ARGUMENT = re.compile(r"(all_gather|reduce_scatter|all_to_all)\w*|broadcast\w*|i?recv")
 FIRST_MICRO_BATCH = re.compile(r"\w+\.micro == 0|not \w+\.micro")
+MAX_VISITS = 4  # of one function, under different conditions
 CLOCK, TRAINING = "<clock>", "<training>"
 
 
@@ -36,7 +40,9 @@ class Sources:
     def _of(self, code: CodeType) -> list[ast.AST]:
         path = code.co_filename
         if path not in self._nodes:
-            self._nodes[path] = list(ast.walk(ast.parse("".join(linecache.getlines(path)))))
+            nodes = ast.walk(ast.parse("".join(linecache.getlines(path))))
+            kinds = (ast.For, ast.While, ast.FunctionDef, ast.Lambda)
+            self._nodes[path] = [node for node in nodes if isinstance(node, kinds)]
         return self._nodes[path]
 
     def loop(self, frame: FrameType) -> ast.For | ast.While | None:
@@ -45,7 +51,9 @@ class Sources:
             if isinstance(node, ast.For | ast.While) and node.lineno <= frame.f_lineno <= (
                 node.end_lineno or 0
             ):
-                return node
+                # A generator without a `with step` block only wraps the steps, as tqdm does.
+                has_block = any(isinstance(child, ast.With) for child in ast.walk(node))
+                return node if has_block or not frame.f_code.co_flags & inspect.CO_GENERATOR else None
         return None
 
     def body(self, code: CodeType) -> list[ast.stmt]:
@@ -64,7 +72,7 @@ class Sources:
 
 
 class Dataflow:
-    """Visits a loop body in execution order, entering each of `functions` at its first use.
+    """Visits a loop body in execution order, entering each of `functions` where it is used.
 
     Attributes:
         live: Keys that may be read before the iteration assigns them.
@@ -72,6 +80,7 @@ class Dataflow:
         logged: Keys assigned inside a logging function.
         zipped: Targets of `enumerate` or `zip` in the loop's header.
         timers: Keys computed from a clock.
+        possible_timers: Keys that a clock may influence.
     """
 
     def __init__(
@@ -87,7 +96,7 @@ class Dataflow:
         self.zipped: set[str] = set()
         self._functions, self._sources = functions, sources
         self._clocks = clocks  # variables that hold a clock function
-        self._entered: set[CodeType] = set()
+        self._entered: dict[CodeType, list[frozenset[str]]] = defaultdict(list)
         self._stack: list[CodeType] = []
         self._conditions: frozenset[str] = frozenset()  # of the enclosing `if` statements
         self._controls: set[str] = set()  # keys that those conditions read
@@ -103,6 +112,7 @@ class Dataflow:
                 self._definitions.clear()
         self._visit(*loop.body)
         self.timers = _reachable(self._data, CLOCK)
+        self.possible_timers = _reachable(self._influence, CLOCK)
 
     def affects_training(self, key: str) -> bool:
         """Whether the value is used for anything but logging."""
@@ -168,8 +178,9 @@ class Dataflow:
         """Visit the functions known under `key`, and return the keys of their results."""
         codes = self._functions.get(key, ())
         for code in codes:
-            if code not in self._entered:
-                self._entered.add(code)
+            visits = self._entered[code]
+            if len(visits) < MAX_VISITS and not any(earlier <= self._conditions for earlier in visits):
+                visits.append(self._conditions)
                 self._stack.append(code)
                 self._visit(*self._sources.body(code))
                 self._stack.pop()
@@ -256,6 +267,9 @@ class Dataflow:
                     inputs |= self._visit(*node.generators, node.elt)
                 case ast.DictComp():
                     inputs |= self._visit(*node.generators, node.key, node.value)
+                case ast.Return(ast.Tuple() | ast.Dict() as value) if self._stack:
+                    for source in self._visit(value):  # `return loss, elapsed` does not make the loss a timer
+                        self._influence[source].add(f"{id(self._stack[-1])}:return")
                 case ast.Return() if self._stack:
                     self._flow(self._visit(*ast.iter_child_nodes(node)), f"{id(self._stack[-1])}:return")
                 case ast.Break() | ast.Continue() | ast.Return() | ast.While() | ast.Match():

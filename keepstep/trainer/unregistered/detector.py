@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 import re
 import sys
@@ -42,8 +41,7 @@ class Detector:
 
     def __init__(self, frame: FrameType | None, protected: Protected, loader: Any) -> None:
         sources = Sources()
-        # Generators between the loop and run.steps() are wrappers, such as tqdm.
-        while frame and (frame.f_code.co_flags & inspect.CO_GENERATOR or not sources.loop(frame)):
+        while frame and not sources.loop(frame):
             frame = frame.f_back
         if frame is None or (loop := sources.loop(frame)) is None:
             raise LookupError("the training loop's source was not found")
@@ -80,13 +78,17 @@ class Detector:
         roots = [*protected.optimizers.values(), *protected.others.values(), *protected.per_rank.values()]
         roots += [torch.default_generator, *torch.cuda.default_generators, vars(random)["_inst"]]
         roots.append(getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None))
-        for tensor in protected.whole_tensors().values():
-            roots += [tensor, tensor.grad if tensor.is_leaf else None]
+        tensors = list(protected.whole_tensors().values())
+        tensors += [one.grad for one in tensors if one.is_leaf and one.grad is not None]
         for value in protected.per_rank.values():
             for one in (value, *objects.attributes(value).values()):
                 if isinstance(one, torch.nn.Module):
-                    roots += [*one.parameters(), *one.buffers()]
-        return objects.owned_ids(roots) | objects.owned_ids([loader])
+                    tensors += [*one.parameters(), *one.buffers()]
+        return (
+            objects.owned_ids(roots)
+            | objects.owned_ids([loader])
+            | set(map(objects.storage_address, tensors))
+        )
 
     def check(self, frame: FrameType | None) -> list[Suspect]:
         """Take a snapshot between two iterations, and return the suspects not reported before."""
@@ -113,7 +115,7 @@ class Detector:
                     covered.update(map(id, value.modules()))
         found: dict[str, Suspect] = {}
         for path, token in current.items():
-            changed = path in self._previous and (token != self._previous[path] or token[0] == "iterator")
+            changed = path in self._previous and objects.differs(self._previous[path], token)
             suspect = self._classify(path, token[0]) if changed else None
             if (
                 suspect
@@ -142,7 +144,7 @@ class Detector:
         affects = any(map(flow.affects_training, used))
         timed = (keys | {f"{key}[]" for key in keys}) & flow.timers
         if (timed and kind in ("scalar", "container")) or (
-            not affects and lineage & (flow.timers | flow.logged)
+            not affects and lineage & (flow.possible_timers | flow.logged)
         ):
             return None
         name = re.sub(r"(\[[^\]]*\])+$", "", path.text)

@@ -1,4 +1,4 @@
-"""Bounded traversal of the objects that a frame can reach. It reads no tensor data and keeps no references."""
+"""Bounded traversal of the objects that a frame can reach. It keeps no references to them."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from itertools import islice
 from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from torch import Generator, Tensor, nn
+from torch import Generator, Tensor, nn, strided
 from torch.jit import ScriptModule
 from torch.optim import Optimizer
 
 from keepstep.trainer.adapters import rng
 
-MAX_OBJECTS = 4000
+MAX_OBJECTS = 2000
 MAX_ITEMS = 32  # of each container
 MAX_DEPTH = 8
 SCALARS = (int, float, str, bytes, type(None))
 CONTAINERS = (dict, list, tuple, deque, set)
-INSTRUMENTS = re.compile(r"timers?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
+INSTRUMENTS = re.compile(r"(timer|clock)s?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 
@@ -66,9 +66,8 @@ def attributes(value: Any) -> dict[str, Any]:
         )
 
 
-def is_proxy(value: Any) -> bool:
-    """Whether even `isinstance` could run code on this object."""
-    kind = type(value)
+def is_proxy(kind: type) -> bool:
+    """Whether even `isinstance` could run code on objects of this type."""
     return kind in weakref.ProxyTypes or any("__class__" in vars(base) for base in kind.__mro__[:-1])
 
 
@@ -87,7 +86,7 @@ def owned_ids(roots: Iterable[Any]) -> set[int]:
     for value in pending:
         if (
             id(value) in found
-            or is_proxy(value)
+            or is_proxy(type(value))
             or isinstance(value, (*SCALARS, nn.Module, ModuleType, FunctionType, type))
         ):
             continue
@@ -108,7 +107,7 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
     """Return the value's kind and a token that changes with it, or None if it has no state of its own."""
     numpy = sys.modules.get("numpy")
     if isinstance(value, SCALARS) or (numpy and isinstance(value, numpy.generic)):
-        return "scalar", hash(value) if isinstance(value, str | bytes) else repr(value)
+        return "scalar", (len(value), value[:256]) if isinstance(value, str | bytes) else repr(value)
     if isinstance(value, Tensor):
         version = 0 if value.is_inference() else value._version
         return "tensor", version if isinstance(value, nn.Parameter) else (
@@ -122,7 +121,7 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
         tensors = [*islice(value.parameters(), MAX_ITEMS), *islice(value.buffers(), MAX_ITEMS)]
         if any(storage_address(one) in registered for one in tensors):
             return None
-        return "module", [one._version for one in tensors if not one.is_inference()]
+        return "module", {id(one): (one._version, _sample(one)) for one in tensors if not one.is_inference()}
     if isinstance(value, Generator):
         return "generator", bytes(value.get_state().tolist())
     if rng.is_generator(value):
@@ -134,6 +133,21 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
     if isinstance(value, Iterator) and not (inspect.isgenerator(value) and value.gi_running):
         return "iterator", None
     return None
+
+
+def _sample(tensor: Tensor) -> str:
+    """Read a few values of a weight, because writes through `.data` do not change its version."""
+    plain = type(tensor) is nn.Parameter and tensor.layout is strided and not tensor.is_meta
+    if not (plain and tensor.is_contiguous() and tensor.untyped_storage().nbytes()):
+        return ""
+    return repr(tensor.detach().view(-1)[:8].tolist())
+
+
+def differs(before: tuple[str, Any], after: tuple[str, Any]) -> bool:
+    """Compare two fingerprints. An iterator's position is hidden, so it is assumed to change."""
+    if before[0] == after[0] == "module":  # FSDP swaps a module's parameters without changing them
+        return any(before[1].get(key, token) != token for key, token in after[1].items())
+    return before != after or after[0] == "iterator"
 
 
 class Walker:
@@ -179,15 +193,13 @@ class Walker:
         seen: set[int] = set()
         expanded: set[int] = set()  # functions whose globals and closures are queued
         for path, value in pending:
-            if id(value) in seen or is_proxy(value) or skip(path, value):
+            if id(value) in seen or is_proxy(type(value)) or skip(path, value):
                 continue
             yield path, value
             if not isinstance(value, SCALARS):
                 seen.add(id(value))
-                if len(path.owners) < MAX_DEPTH:
-                    pending += islice(
-                        self._children(path, value, expanded), max(0, MAX_OBJECTS - len(pending))
-                    )
+                if len(path.owners) < MAX_DEPTH and len(pending) < MAX_OBJECTS:
+                    pending += islice(self._children(path, value, expanded), MAX_OBJECTS - len(pending))
 
     def _children(self, path: Path, value: Any, expanded: set[int]) -> Iterator[tuple[Path, Any]]:
         kind = type(value)

@@ -108,6 +108,15 @@ CASES = {
     "global": ("", "train(next_position())", {"position": True}),
     "closure": ("tick = counter()", "train(tick())", {"count": True}),
     "averaged model": ("ema = torch.optim.swa_utils.AveragedModel(model)", "train(); ema.update_parameters(model)", {"ema": True}),
+    "update through .data": ("ema = copy.deepcopy(model)", "train()\nfor p in ema.parameters(): p.data.mul_(0.9)", {"ema": True}),
+    "copied model": ("old = copy.deepcopy(model)", "old.load_state_dict(model.state_dict()); train()", {}),
+    "frozen model": ("teacher = Net()", "train(teacher(torch.randn(2)))", {}),
+    "two of one class": ("a, b = Meter(), Meter()", "if step.micro: a.reset(); a.update(0)\nb.update(1)", {"b.total": False}),
+    "returned with a time": (
+        "mean = spent = 1\ndef timed(x): return train(x).item(), time.time()",
+        "loss, dt = timed(mean); mean = (mean + loss) / 2; spent += dt",
+        {"mean": True},
+    ),
     "running loss": ("total = 0", "total += train().item(); print(total / 2)", {"total": False}),
     "history": ("seen = []", "seen.append(train().item())", {"seen": False}),
     "meters": (
