@@ -20,7 +20,8 @@ pytestmark = pytest.mark.integration
 
 STACKS = """
 import faulthandler, os, signal
-faulthandler.register(signal.SIGUSR2, file=open(os.environ["KEEPSTEP_STACKS"], "w"), all_threads=True)
+from keepstep.wire.signals import STACKS_SIGNAL
+faulthandler.register(STACKS_SIGNAL, file=open(os.environ["KEEPSTEP_STACKS"], "w"), all_threads=True)
 """
 TRAIN = """
 import time, worker_side
@@ -127,7 +128,8 @@ def test_a_worker_that_answers_is_never_signalled_for_its_stacks(node: Any) -> N
     code = """
 import os, signal, worker_side
 from keepstep.wire.messages import DumpStacks
-signal.signal(signal.SIGUSR2, lambda *_: print("signalled", flush=True))
+from keepstep.wire.signals import STACKS_SIGNAL
+signal.signal(STACKS_SIGNAL, lambda *_: print("signalled", flush=True))
 stacks = open(os.environ["KEEPSTEP_STACKS"], "w")
 c = worker_side.park()
 print("up", flush=True)
