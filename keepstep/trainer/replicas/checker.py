@@ -39,7 +39,6 @@ class ReplicaChecker:
         self._sets = ReplicaSets()
         self._knows_set = False
         self._period = session.link.welcome.replica_check_steps
-        self._per_rank_bytes = min(MAX_PER_RANK_BYTES, session.link.welcome.record_bytes // 2)
         self._in_annex: set[str] = set()  # objects that differ and are small enough for the annex
         self._bases: dict[int, bytes] = {}  # step count -> the annex from before that update
         self._unverified: set[str] = set()  # names in which the sources of a copy differed
@@ -108,7 +107,7 @@ class ReplicaChecker:
             if step == CONTRIBUTE_STEP:
                 self._sets.contribute(session.store, session.rank, session.machine.shard, self._table())
             elif step == DERIVE_STEP:
-                self._sets.derive(session.store, session.world_size, self._per_rank_bytes)
+                self._sets.derive(session.store, session.world_size, MAX_PER_RANK_BYTES)
         except (ProtectionError, TimeoutError) as error:
             session.say(f"replica sets are derived from parameter names and shapes only: {error}")
         if step >= DERIVE_STEP:
@@ -173,7 +172,7 @@ class ReplicaChecker:
         diverged, parameter_of = self._protected.diverged, self._inventory.parameter_of
         owners = set(map(parameter_of, names))
         table = self._inventory.table(lambda name: name in diverged.names or parameter_of(name) in owners)
-        if sum(entry.bytes for entry in table.values()) > self._per_rank_bytes:
+        if sum(entry.bytes for entry in table.values()) > MAX_PER_RANK_BYTES:
             if not names <= self.excluded:
                 what = list_names(sorted(names))
                 self._warn(f"{what} differs between ranks and is too large to back up automatically: {FIX}")
