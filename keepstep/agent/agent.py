@@ -13,7 +13,7 @@ import os
 import signal
 from typing import Any
 
-from keepstep.agent import cleanup
+from keepstep.agent import cleanup, procfs
 from keepstep.agent.adoption import Succession
 from keepstep.agent.announcements import Announcements
 from keepstep.agent.config import AgentConfig
@@ -59,6 +59,10 @@ FLUSH_TIMEOUT_S = 2.0
 NOTES_TIMEOUT_S = 2.0
 
 
+def _signal_named(name: str) -> signal.Signals:
+    return signal.Signals.__members__.get(name, signal.SIGTERM)
+
+
 class Agent:
     """One node's agent. `run` it once, in the main thread's loop."""
 
@@ -70,6 +74,7 @@ class Agent:
         self._tasks = Tasks()
         self._stopping: asyncio.Task[None] | None = None
         self._detached = False
+        self._leaving: str | None = None  # why, until the controller has been told
         self._said = Said()
         self.ended: Stop | None = None  # how the controller said that the job has ended
 
@@ -85,6 +90,7 @@ class Agent:
             run_dir=run_dir,
             announcements=self._announcements,
             on_exit=self._worker_exited,
+            cpus=config.cpus,
             tls=config.tls,
         )
         self._witness = Witness(config, self._workers, self._announcements, self.questions)
@@ -130,6 +136,12 @@ class Agent:
     def joined(self) -> bool:
         """Whether it has a job: a controller has welcomed it, or it goes on for the agent before it."""
         return self._spec is not None
+
+    @property
+    def can_drain(self) -> bool:
+        """False while its workers run a script that has not called `keepstep.init()`."""
+        started = self._announcements.newest is not None
+        return self.joined and (started or all(map(self._workers.is_spare, self._workers.living())))
 
     @property
     def peer(self) -> str:
@@ -279,6 +291,8 @@ class Agent:
                 worker = self._workers.get(action.worker)
                 if worker is not None and worker.alive:
                     self._witness.about_to_kill(worker, action.reason)
+                    if action.grace_s > 0:
+                        self._forward(worker, _signal_named(action.signal), action.grace_s)
                     self._tasks.spawn(self._suspects.kill(worker, action))
             case _ if isinstance(action, act.FOR_FILL_JOBS):
                 self._fills.carry_out(action)
@@ -306,14 +320,23 @@ class Agent:
         if self._workers.postpone(action.worker, self._spec, pages, lambda: self._start(action)):
             return
         try:
-            self._workers.start(action.worker, action.slot, self._spec, pages, self._socket.path)
+            self._workers.start(
+                action.worker,
+                action.slot,
+                self._spec,
+                pages,
+                self._socket.path,
+                rank=action.rank,
+                master_addr=action.master_addr,
+                restart_count=action.restart_count,
+            )
         except (UsageError, OSError) as error:
             self._controller.send(UsageRefused(worker=action.worker, message=str(error)))
             self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
             return
         self._say(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
         self._succession.remember(at_once=True)
-        self._shown.follow(action.worker, action.slot)
+        self._shown.follow(action.worker, action.slot, action.rank)
 
     def _announce(self, announce: Announce) -> None:
         self._witness.announced(announce)
@@ -365,21 +388,45 @@ class Agent:
         """Have this node's ranks moved away, live, for at most `grace_s` seconds; then leave."""
         self._tasks.spawn(self.draining.run(self._config.node, reason, grace_s))
 
-    def leave(self, reason: str, *, hard: bool = False) -> None:
-        """Leave the job: the controller hears at once that this node will not come back, then its workers end."""
-        if self._stopping is None and self.ended is None:
+    def leave(self, reason: str, *, hard: bool = False, forward: signal.Signals | None = None) -> None:
+        """Leave the job for good, and stop this node's workers with `forward` (SIGTERM by default).
+
+        The controller is told first, so that it replaces the ranks at once. If the script is handling the signal,
+        it is told last: recovery would abort the collectives of a checkpoint.
+        """
+        ranks = [worker for worker in self._workers.living() if not self._workers.is_spare(worker)]
+        handled = any(worker.process.signalled for worker in ranks)
+        if forward is not None and forward != signal.SIGINT:  # Python always has a handler for SIGINT
+            handled = handled or any(w.link is None or procfs.catches(w.pid, forward) for w in ranks)
+        if self._stopping is None:
+            self._leaving = reason
+        if hard or not handled:
+            self._announce_leave()
+        self._stop(hard, forward or signal.SIGTERM, self._config.signal_grace_s if handled else None)
+
+    def _announce_leave(self) -> None:
+        reason, self._leaving = self._leaving, None
+        if reason is not None and self.ended is None:
             self._deputy.resign(over=False)
             self._controller.leave(reason)
-        self._stop(hard)
 
-    def _stop(self, hard: bool) -> None:
+    def _forward(self, worker: Worker, number: int, grace_s: float) -> None:
+        wrapper = self._spec is not None and self._spec.launch == "program"
+        self._workers.forward(worker, number, grace_s, wrapper=wrapper)
+
+    def _stop(self, hard: bool, number: int = signal.SIGTERM, grace_s: float | None = None) -> None:
         if hard:
             self._workers.kill_all()
         if self._stopping is None:
-            self._stopping = self._tasks.spawn(self._end_all(0.0 if hard else self._config.stop_grace_s))
+            grace_s = self._config.stop_grace_s if grace_s is None else grace_s
+            self._stopping = self._tasks.spawn(self._end_all(0.0 if hard else grace_s, number))
 
-    async def _end_all(self, grace_s: float) -> None:
+    async def _end_all(self, grace_s: float, number: int) -> None:
+        if grace_s > 0:
+            for worker in self._workers.living():
+                self._forward(worker, number, grace_s)
         await asyncio.gather(self._workers.end_all(grace_s), self._fills.end_all(grace_s))
+        self._announce_leave()
         await self._controller.flush(FLUSH_TIMEOUT_S)
         self._tasks.end()
 

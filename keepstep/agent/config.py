@@ -42,6 +42,8 @@ class AgentConfig:
     `vitals`: when a living worker is given up; None takes the core's own limits.
     `controller_timeout_s`: an embedded agent without its controller for so long ends everything;
     `isolation_timeout_s`: one in a process of its own, whose controller may be restarted or cut off.
+    `stop_grace_s`: before SIGKILL when the job has ended; `signal_grace_s`: after a forwarded signal (None: the same).
+    `cpus`: slot -> CPUs that its workers are bound to.
     `working_dir`: where workers start; None takes the job's own. `tls`: None for plain connections.
     `metrics`: where Prometheus may ask; None: nowhere. `health`: what watches the machine; None: nothing.
     `say(text, level)`: one line for people. `host_controller(folder)`: go on with the job as its controller, from what
@@ -65,6 +67,8 @@ class AgentConfig:
     controller_timeout_s: float = 5.0
     isolation_timeout_s: float = 600.0
     stop_grace_s: float = 5.0
+    signal_grace_s: float | None = None
+    cpus: Mapping[int, frozenset[int]] = field(default_factory=dict)
     vitals: VitalsConfig | None = None
     working_dir: str | None = None
     tls: TlsFiles | None = None

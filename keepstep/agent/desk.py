@@ -31,6 +31,7 @@ from keepstep.core.events import (
     WorkerParked,
     WorkerSuspected,
 )
+from keepstep.core.launch_state import BEFORE_INIT
 from keepstep.core.move_events import LendReady, MoveReady
 from keepstep.core.replica_events import REPLICA_EVENTS
 from keepstep.core.script_events import ScriptEnded
@@ -114,12 +115,16 @@ class Desk:
                 replica_check_steps=spec.replica_check_steps,
             )
         )
+        if worker.prepare is not None and worker.before_init:
+            link.send(worker.prepare)
         for message in self._announcements.greetings(link.worker):
             link.send(message)
 
     def received(self, link: Link, message: Any) -> None:
         """Answer a worker's message or pass it on. Raises WireError for one that no worker may send."""
         self._doubt(link.worker, message)
+        if isinstance(message, WorkerParked) and (worker := self._workers.get(link.worker)) is not None:
+            worker.before_init = message.readiness == BEFORE_INIT
         match message:
             case Complained():
                 published = max(message.published, self._workers.published())

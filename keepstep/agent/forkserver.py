@@ -11,7 +11,7 @@ import json
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from keepstep.errors import UsageError
@@ -62,9 +62,15 @@ class ForkServer:
         directory: str | None,
         stdout: int,
         stderr: int,
+        cpus: Collection[int] = (),
     ) -> int:
         """Start `[python, -u, ...]`; returns the number of its process. Raises OSError."""
-        order = {"command": list(command), "environment": dict(environment), "directory": directory}
+        order = {
+            "command": list(command),
+            "environment": dict(environment),
+            "directory": directory,
+            "cpus": sorted(cpus),
+        }
         socket.send_fds(self._ours, [json.dumps(order).encode()], [stdout, stderr])
         answer = self._read(self._ours.recv(_MOST_BYTES))
         if "error" in answer:

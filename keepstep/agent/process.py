@@ -12,10 +12,11 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from keepstep.agent import procfs
 from keepstep.agent.forkserver import ForkServer
+from keepstep.agent.signals import group_members, signal_children
 
 # SIGKILL ends everything that can be ended at once; longer means a process stuck in the kernel.
 KILL_DEADLINE_S = 10.0
@@ -41,6 +42,8 @@ class Process:
         self.pid = pid
         self.started = started
         self.status: int | None = None
+        self.signalled = False  # a stop signal has been forwarded
+        self._group_deadline_s = 0.0
         self._child = child
         self._forked_by = forked_by
         self._group_ends_with_it = group_ends_with_it
@@ -59,20 +62,22 @@ class Process:
         stderr: int,
         on_exit: Callable[[], None],
         group_ends_with_it: bool = True,
+        cpus: Collection[int] = (),
     ) -> Process:
         """Start it. `on_exit()` runs in the loop as soon as it ended. Raises OSError.
 
         `group_ends_with_it`: what it has started is killed then; else that is the caller's affair.
         """
-        child = subprocess.Popen(
-            command,
-            env=environment,
-            cwd=directory,
-            stdin=subprocess.DEVNULL,
-            stdout=stdout,
-            stderr=stderr,
-            start_new_session=True,  # no terminal, no Ctrl-C of the launcher, a group of its own
-        )
+        with _affinity(cpus):
+            child = subprocess.Popen(
+                command,
+                env=environment,
+                cwd=directory,
+                stdin=subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+                start_new_session=True,  # no terminal, no Ctrl-C of the launcher, a group of its own
+            )
         found = procfs.stat(child.pid)
         started = 0 if found is None else found.started
         process = cls(child.pid, started, on_exit, child, group_ends_with_it)
@@ -90,9 +95,10 @@ class Process:
         stdout: int,
         stderr: int,
         on_exit: Callable[[], None],
+        cpus: Collection[int] = (),
     ) -> Process:
         """The same of a Python command, by a process that has imported what it needs. Raises OSError."""
-        pid = server.fork(command, environment, directory=directory, stdout=stdout, stderr=stderr)
+        pid = server.fork(command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus)
         found = procfs.stat(pid)
         process = cls(pid, 0 if found is None else found.started, on_exit, forked_by=server)
         process._watch(os.pidfd_open(pid))
@@ -139,6 +145,17 @@ class Process:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, number)
 
+    def forward(self, number: int, grace_s: float, *, wrapper: bool) -> None:
+        """Send a stop signal to the leader and its children, at most once.
+
+        With `wrapper`, the children keep their grace period even if the leader (a shell, say) exits at once.
+        """
+        if self.alive and not self.signalled:
+            self.signalled = True
+            self._group_deadline_s = time.monotonic() + grace_s if wrapper else 0.0
+            signal_children(self.pid, number, wrapper=wrapper)
+            self.send(number)
+
     def kill(self) -> None:
         """SIGKILL to the whole group; a stopped process ends as well. Idempotent."""
         if not self.alive:
@@ -158,7 +175,7 @@ class Process:
         False when even that took too long.
         """
         deadline_s = time.monotonic() + grace_s
-        if grace_s > 0 and not told:
+        if grace_s > 0 and not told and not self.signalled:
             self.send(signal.SIGTERM)
         # A stopped process cannot answer SIGTERM: there is nothing to wait for.
         while (left_s := deadline_s - time.monotonic()) > 0 and not self._stopped():
@@ -191,6 +208,13 @@ class Process:
         return found is not None and found.state in "Tt"
 
     def _over(self) -> None:
+        if self._pidfd < 0:
+            return
+        if time.monotonic() < self._group_deadline_s and group_members(self.pid):
+            loop = asyncio.get_running_loop()
+            loop.remove_reader(self._pidfd)
+            loop.call_later(STOPPED_CHECK_S, self._over)
+            return
         # The group first: a loader's worker holds sockets of the dead and would hide its end from the peers.
         if self._group_ends_with_it:
             self.kill()
@@ -211,6 +235,20 @@ class Process:
         self.release()
         self._ended.set()
         self._on_exit()
+
+
+@contextlib.contextmanager
+def _affinity(cpus: Collection[int]) -> Iterator[None]:
+    """Bind the calling thread for the block, so that a child is bound from its first instruction."""
+    if not cpus:
+        yield
+        return
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cpus)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
 
 
 def _is_leader(pid: int, started: int) -> bool:

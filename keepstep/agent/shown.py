@@ -29,10 +29,12 @@ class Shown:
             self._console = Console(self._config.console, run_dir, spec.tee, spec.redirects)
         return self._console
 
-    def follow(self, worker: int, slot: int) -> None:
-        """A worker starts."""
+    def follow(self, worker: int, slot: int, rank: int | None = None) -> None:
+        """A worker starts. The output of one that has a rank is shown from its first line."""
         if self._console is not None:
             self._console.follow(worker, slot)
+            if rank is not None:
+                self._console.promoted(worker, rank, 0, fresh=True)
 
     def adopt(self, worker: Worker) -> None:
         """A worker runs already: what it writes from now on."""

@@ -12,7 +12,6 @@ import contextlib
 import os
 import re
 import shutil
-import signal
 import sys
 import time
 from pathlib import Path
@@ -21,9 +20,8 @@ from keepstep.agent import procfs
 from keepstep.agent.logs import tail
 from keepstep.agent.workers import Worker
 from keepstep.wire.messages import DumpStacks
+from keepstep.wire.signals import STACKS_SIGNAL
 
-# The worker's library registers faulthandler for it, with the file named by KEEPSTEP_STACKS.
-STACKS_SIGNAL = signal.SIGUSR2
 ANSWER_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20
 

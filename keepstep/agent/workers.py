@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,13 @@ from typing import Any
 
 from keepstep.agent import limits
 from keepstep.agent.announcements import Announcements
-from keepstep.agent.environment import Place, command_line, forkserver_environment, worker_environment
+from keepstep.agent.environment import (
+    Place,
+    command_line,
+    forkserver_environment,
+    spare_command_line,
+    worker_environment,
+)
 from keepstep.agent.forkserver import Forks
 from keepstep.agent.logs import open_logs
 from keepstep.agent.memory import RememberedWorker
@@ -23,6 +30,7 @@ from keepstep.agent.oom import OomWatch
 from keepstep.agent.page_claims import phase_name, published_of, step_of
 from keepstep.agent.process import Process
 from keepstep.agent.socket import Link
+from keepstep.core.actions import Prepare
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.messages import JobSpec
@@ -53,6 +61,8 @@ class Worker:
     died_in: int | None = None
     waited_mark: tuple[int, ...] | None = None
     dying: WorkerExited | None = None  # what was told when its end began
+    before_init: bool = False
+    prepare: Prepare | None = None  # repeated when a spare that waited before init() connects again
 
     @property
     def mark(self) -> tuple[int, ...]:
@@ -95,8 +105,10 @@ class Workers:
         announcements: Announcements,
         on_exit: Callable[[Worker, WorkerExited], None],
         tls: TlsFiles | None = None,
+        cpus: Mapping[int, frozenset[int]] | None = None,
     ) -> None:
         self._tls = tls
+        self._cpus = cpus or {}
         self._node = node
         self._token = token
         self._run_dir = run_dir
@@ -115,6 +127,8 @@ class Workers:
     def tell(self, number: int, message: object) -> None:
         """Send a worker a message, if it listens."""
         worker = self._workers.get(number)
+        if worker is not None and isinstance(message, Prepare):
+            worker.prepare = message
         if worker is not None and worker.link is not None:
             worker.link.send(message)
 
@@ -136,7 +150,18 @@ class Workers:
         """Whether this worker's start was postponed: it will not be started."""
         return self._forks.call_off(number)
 
-    def start(self, number: int, slot: int, spec: JobSpec, page_dir: Path, socket: Path) -> Worker:
+    def start(
+        self,
+        number: int,
+        slot: int,
+        spec: JobSpec,
+        page_dir: Path,
+        socket: Path,
+        *,
+        rank: int | None = None,
+        master_addr: str = "",
+        restart_count: int = 0,
+    ) -> Worker:
         """Start a worker's process. Raises UsageError when the command cannot be run, OSError for the rest."""
         if number in self._workers:
             raise UsageError(f"worker {number} was started before: ids are never used again")
@@ -150,6 +175,9 @@ class Workers:
             page=page_path,
             stacks=stacks,
             run_dir=self._run_dir,
+            rank=rank,
+            master_addr=master_addr,
+            restart_count=restart_count,
         )
         try:
             process = self._spawn(spec, place)
@@ -250,6 +278,19 @@ class Workers:
         for worker in self.living():
             worker.process.kill()
 
+    def forward(self, worker: Worker, number: int, grace_s: float, *, wrapper: bool) -> None:
+        """Pass a stop signal on to a rank. A spare is killed: its handler would save state that is not the job's."""
+        if self.is_spare(worker):
+            worker.process.kill()
+        else:
+            worker.process.forward(number, grace_s, wrapper=wrapper)
+
+    def is_spare(self, worker: Worker) -> bool:
+        """Whether it runs no rank. Before the first generation, that is only known of those that are waiting."""
+        if self._announcements.newest is None:
+            return phase_name(worker.page) == "PARKED"
+        return worker.number not in self._announcements.newest.generation.members
+
     async def end_all(self, grace_s: float = 0.0) -> None:
         """End all and wait for it, with `grace_s` seconds after SIGTERM."""
         await asyncio.gather(*(worker.process.end(grace_s) for worker in self.living()))
@@ -272,6 +313,11 @@ class Workers:
         command = command_line(spec)
         try:
             server = self._forks.server
+            if place.rank is None and server is None:
+                program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
+                if shutil.which(program) is None:
+                    raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
+                command = spare_command_line(spec)
             process = (Process.start if server is None else partial(Process.fork, server))(
                 command,
                 worker_environment(spec, place, self._token, tls=self._tls),
@@ -279,6 +325,7 @@ class Workers:
                 stdout=stdout,
                 stderr=stderr,
                 on_exit=partial(self._ended, place.worker),
+                cpus=self._cpus.get(place.slot, ()),
             )
             limits.give_back(process.pid)
             return process

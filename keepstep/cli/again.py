@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from keepstep.cli.config import SETTINGS
+from keepstep.cli.torchrun_flags import SWITCHES, VALUES
 
 CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
 
@@ -40,6 +41,7 @@ def settings_from(environ: Mapping[str, str]) -> dict[str, str]:
         if setting.key != "log_dir":  # the command names it
             text, name = setting.from_environment(environ)
             found[name] = text
+    found.update((name, environ.get(name)) for name in (f"PET_{key.upper()}" for key in (*SWITCHES, *VALUES)))
     return {name: text for name, text in found.items() if text is not None}
 
 

@@ -16,11 +16,15 @@ from urllib.parse import urlsplit
 
 from keepstep.cli.addresses import Endpoint, parse_endpoint
 from keepstep.cli.quantities import duration_s
+from keepstep.core.devices import visible_devices
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.page import MOST_RECORD_BYTES
 
 DEFAULT_FILE = "keepstep.toml"
 MAX_RANKS = 4096
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)  # always handled
+DEFAULT_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+_NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
 
 # Health sources (keepstep.monitor), in the order of docs/health.md.
 SOURCES = ("host", "kernel", "nvml", "report", "prometheus", "infiniband", "slurm", "kubernetes")
@@ -113,6 +117,17 @@ def signal_name(text: str) -> signal.Signals:
     return signal.Signals[name]
 
 
+def signal_names(text: str) -> tuple[signal.Signals, ...]:
+    """Comma-separated signals that a launcher can forward, with or without SIG."""
+    found = []
+    for part in text.split(","):
+        name = "SIG" + part.strip().upper().removeprefix("SIG")
+        if name not in signal.Signals.__members__ or name[3:] in _NOT_FORWARDED:
+            raise ValueError(f"must be signals such as SIGTERM,SIGUSR1, not {part!r}")
+        found.append(signal.Signals[name])
+    return tuple(found)
+
+
 def record_size(text: str) -> int:
     """A record's limit."""
     value = size(text)
@@ -125,6 +140,8 @@ def ranks_per_node(text: str) -> int:
     """torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
     if text in ("cpu", "gpu", "auto"):
         gpus = len([name for name in os.listdir("/dev") if name.removeprefix("nvidia").isdecimal()])
+        if (visible := visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))) is not None:
+            gpus = min(gpus, len(visible))
         if text == "gpu" and not gpus:
             raise ValueError("is gpu, but this machine shows no NVIDIA GPU")
         return gpus if gpus and text != "cpu" else len(os.sched_getaffinity(0))
@@ -257,6 +274,7 @@ class Setting:
     parse: Parse
     default: Any
     torchrun: bool = False
+    fallback: str = ""  # another variable of torchrun, read last
 
     @property
     def key(self) -> str:
@@ -268,9 +286,10 @@ class Setting:
 
     def from_environment(self, environ: Mapping[str, str]) -> tuple[str | None, str]:
         """Text and the variable that it stands in."""
-        foreign = f"PET_{self.key.upper()}"
-        if self.torchrun and self.variable not in environ and foreign in environ:
-            return environ[foreign], foreign
+        if self.torchrun and self.variable not in environ:
+            for foreign in (f"PET_{self.key.upper()}", self.fallback):
+                if foreign and environ.get(foreign):
+                    return environ[foreign], foreign
         return environ.get(self.variable), self.variable
 
 
@@ -303,7 +322,7 @@ SETTINGS = (
     Setting("slurm-partition", partition, ""),
     Setting("hang-timeout", duration, None),
     Setting("replica-check-steps", whole(0, 1000), 100),
-    Setting("max-restarts", whole(0), None),
+    Setting("max-restarts", whole(0), None, torchrun=True),
     Setting("log-dir", folder, None),
     Setting("record-limit", record_size, 4 << 20),
     Setting("record-ack", seconds, 0.2),
@@ -317,11 +336,13 @@ SETTINGS = (
     Setting("webhook", web_address, None),
     Setting("webhook-secret-file", folder, None),
     Setting("ledger-key", folder, None),
-    Setting("shutdown-timeout", seconds, 5.0),
+    Setting("shutdown-timeout", seconds, None, torchrun=True, fallback="TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
+    Setting("signals-to-handle", signal_names, DEFAULT_SIGNALS, torchrun=True),
+    Setting("numa-binding", one_of("node", "socket", "exclusive", "core-complex"), None, torchrun=True),
     Setting("drain-grace", seconds, 20.0),
     Setting("drain-signal", signal_name, signal.SIGTERM),
-    Setting("tee", streams, "0"),
-    Setting("redirects", streams, "0"),
+    Setting("tee", streams, "0", torchrun=True),
+    Setting("redirects", streams, "0", torchrun=True),
 )
 
 

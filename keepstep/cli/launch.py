@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import itertools
 import logging
 import os
 import signal
@@ -16,24 +17,27 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.agent import limits
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.agent.ticks import tick
-from keepstep.cli import takeover
+from keepstep.cli import numa, takeover
 from keepstep.cli.addresses import is_wildcard
 from keepstep.cli.again import command_again
 from keepstep.cli.beside import advertised, refuse_taken_ports
+from keepstep.cli.config import STOP_SIGNALS
 from keepstep.cli.console import Terminal
 from keepstep.cli.health_sources import watch_of
 from keepstep.cli.live import MAX_ROWS, draw_table, progress_line, summary
 from keepstep.cli.options import NodeOptions, RunOptions
+from keepstep.cli.script_scan import calls_init
 from keepstep.controller import resume
 from keepstep.controller.api import build_app
 from keepstep.controller.gathering import gathering_loop
-from keepstep.controller.ledger import Ledger, LedgerWriteFailed
+from keepstep.controller.ledger import Ledger, LedgerReader, LedgerWriteFailed
 from keepstep.controller.lending import Lending
 from keepstep.controller.pauses import short_pauses
 from keepstep.controller.rundir import RunDirectory, new_token
@@ -54,7 +58,6 @@ if TYPE_CHECKING:
 
 AGENT_END_TIMEOUT_S = 20.0
 RESTS = 200  # after a look at the job, as many times its own length
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def launch(options: RunOptions, remarks: Sequence[str]) -> int:
@@ -63,6 +66,8 @@ def launch(options: RunOptions, remarks: Sequence[str]) -> int:
     Raises UsageError before anything was started.
     """
     run_dir = RunDirectory(options.run_dir)
+    if options.reusable_name and (archive := _archive_finished_run(run_dir)) is not None:
+        remarks = [*remarks, f"the previous run with this --rdzv-id was moved to {archive}"]
     taken = _take_up(options, run_dir)
     try:
         sock = bind(*_where(options, taken))
@@ -99,6 +104,20 @@ def launch(options: RunOptions, remarks: Sequence[str]) -> int:
         if over:
             run_dir.withdraw_address()
         sock.close()
+
+
+def _archive_finished_run(run_dir: RunDirectory) -> Path | None:
+    """Rename the directory to NAME.1, NAME.2, ... if its run has ended. Raises UsageError."""
+    if not run_dir.ledger.exists():
+        return None
+    with LedgerReader(run_dir.ledger) as ledger:
+        if not any(entry.kind == "end" for entry in ledger.entries()):
+            return None
+    names = (Path(f"{run_dir.path}.{number}") for number in itertools.count(1))
+    try:
+        return run_dir.path.rename(next(name for name in names if not name.exists()))
+    except OSError as error:
+        raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
 
 
 def _take_up(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
@@ -256,6 +275,7 @@ class _Job:
                     peer_port=node.peer_port,
                     embedded=True,
                     stop_grace_s=node.stop_grace_s,
+                    cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.say),
                     console=self._show,
                 )
             )
@@ -305,12 +325,12 @@ class _Job:
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
         loop = asyncio.get_running_loop()
-        for number in STOP_SIGNALS:
+        for number in {*STOP_SIGNALS, *self._options.signals}:
             loop.add_signal_handler(number, self._asked_to_stop, number)
         try:
             yield
         finally:
-            for number in STOP_SIGNALS:
+            for number in {*STOP_SIGNALS, *self._options.signals}:
                 loop.remove_signal_handler(number)
 
     def _asked_to_stop(self, number: signal.Signals) -> None:
@@ -366,6 +386,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         replace_unit=options.replace_unit,
         policy=options.policy,
         default_restart_budget=options.max_restarts is None,
+        expects_init=options.launch == "script" and calls_init(Path(options.script)),
         **optional,
     )
 
@@ -387,6 +408,7 @@ def _spec(options: RunOptions) -> JobSpec:
         redirects=options.redirects,
         working_dir=os.getcwd(),
         preload=options.preload,
+        env=options.env,
         hang_timeout_s=options.hang_timeout_s,
         replica_check_steps=options.replica_check_steps,
         judged_above=judged_above(options.policy),

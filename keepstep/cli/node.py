@@ -14,17 +14,19 @@ from pathlib import Path
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
+from keepstep.cli import numa
 from keepstep.cli.addresses import Endpoint, node_name, own_address
+from keepstep.cli.config import STOP_SIGNALS
 from keepstep.cli.console import Terminal
 from keepstep.cli.controller_host import ControllerHost, moved_to
 from keepstep.cli.health_sources import watch_of
 from keepstep.cli.meeting import Meeting, NotThere, check_way, meet
+from keepstep.cli.node_rank import unique_name
 from keepstep.cli.options import NodeOptions
 from keepstep.controller.rundir import DEFAULT_PARENT
 from keepstep.core.replica_words import counted
 from keepstep.errors import ProtectionError
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 EXIT_ABANDONED = 75  # EX_TEMPFAIL: nothing is wrong here, the job's controller is gone or never came
 RETRY_S = 0.5
 SAY_AGAIN_S = 30.0
@@ -54,7 +56,7 @@ class _Node:
         self._agent: Agent | None = None
         self._signal: signal.Signals | None = None
         self._stopped = asyncio.Event()
-        self._caught = {*STOP_SIGNALS, node.drain_signal}
+        self._caught = {*STOP_SIGNALS, *node.signals, node.drain_signal}
 
     async def run(self, remarks: Sequence[str]) -> int:
         for remark in remarks:
@@ -71,6 +73,8 @@ class _Node:
         advertise = own_address(node.advertise, "--advertise") if node.advertise else meeting.local_address
         run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / meeting.job
         name = node.name or node_name(advertise)
+        if node.unranked:
+            name = unique_name(name, meeting.job)
         say(
             f"{name} ({advertise}, {counted(node.slots, 'slot')}) joins job {meeting.job} at {self._endpoint}, "
             f"run directory {run_dir}"
@@ -95,6 +99,8 @@ class _Node:
                 peer_port=node.peer_port,
                 working_dir=self._working_dir,
                 stop_grace_s=node.stop_grace_s,
+                signal_grace_s=node.signal_grace_s,
+                cpus=numa.bindings(node.numa_binding, node.slots, say),
                 isolation_timeout_s=node.isolation_timeout_s,
                 console=self._show,
                 say=say,
@@ -171,7 +177,7 @@ class _Node:
         node, agent = self._node, self._agent
         if again:
             self._terminal.say(f"{number.name} again: this node's workers end at once", "warning")
-        elif agent is not None and agent.joined and number == node.drain_signal and node.drain_grace_s > 0:
+        elif agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s > 0:
             text = (
                 f"{number.name}: this node's ranks have {node.drain_grace_s:g} s to move away, then it leaves"
             )
@@ -181,4 +187,4 @@ class _Node:
         else:
             self._terminal.say(f"{number.name}: this node leaves the job (once more: at once)", "warning")
         if self._agent is not None:
-            self._agent.leave(number.name, hard=again)
+            self._agent.leave(number.name, hard=again, forward=number)

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import secrets
 import shutil
 import signal
 import socket
 import time
 from collections.abc import Iterable, Mapping, MutableMapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
 from typing import Any, Literal
 
 from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.cli.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
-from keepstep.cli.config import job_name, resolve
+from keepstep.cli.config import DEFAULT_SIGNALS, resolve
 from keepstep.cli.estate import Estate
+from keepstep.cli.node_rank import find_node_rank
 from keepstep.cli.policy_file import read_policy
 from keepstep.cli.source_options import DEFAULT_SOURCES, SourceOptions, choose_sources
 from keepstep.cli.telemetry import Telemetry, choose_metrics, choose_telemetry
 from keepstep.cli.tokens import token_is_missing
-from keepstep.cli.torchrun_flags import ranks_filter
+from keepstep.cli.torchrun_flags import exported, ranks_filter
 from keepstep.cli.trust import Trust, choose_controller, choose_trust
 from keepstep.controller.rundir import DEFAULT_PARENT
 from keepstep.core.policy_rules import Policy
@@ -32,6 +34,8 @@ from keepstep.errors import UsageError
 
 Launch = Literal["script", "module", "program"]
 LOOPBACK = "127.0.0.1"
+# Defaults of --shutdown-timeout. After a failure, ranks blocked in a collective have nothing to wait for.
+SIGNAL_GRACE_S, FAILURE_GRACE_S = 30.0, 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +60,10 @@ class NodeOptions:
     shown_slots: frozenset[int] | None = None
     metrics: MetricsAddress | None = None
     sources: SourceOptions = DEFAULT_SOURCES
+    signal_grace_s: float = SIGNAL_GRACE_S
+    signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
+    numa_binding: str | None = None
+    unranked: bool = False  # a launcher without a node rank; several may share one address
     trust: Trust
 
 
@@ -104,6 +112,10 @@ class RunOptions:
     estate: Estate | None = None
     hang_timeout_s: float | None = None
     replica_check_steps: int = 100
+    signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
+    env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
+    rank_inferred: bool = False  # --node-rank was not given
+    reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
 
     @property
     def outlived(self) -> bool:
@@ -146,9 +158,8 @@ def choose(
     if not controller_only:  # a controller's machine need not have the script
         check_script(script, launch)
     nnodes, per_node, spares = settings["nnodes"], settings["nproc_per_node"], settings["spares"]
-    endpoint, node_rank = None, 0
-    if not controller_only:
-        endpoint, node_rank = _meeting(settings, given, nnodes)
+    endpoint, known_rank = (None, 0) if controller_only else _meeting(settings, given, nnodes, environ)
+    node_rank = 1 if known_rank is None else known_rank
     bind = settings["bind"] or endpoint or Endpoint(LOOPBACK, settings["controller_port"])
     trust = choose_trust(given, settings, environ)
     if (
@@ -160,15 +171,12 @@ def choose(
     node = None
     if not controller_only:
         sources = choose_sources(settings, given, environ, directory)
-        node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=node_rank)
-    job = settings["job"] or given.get("rdzv_id") or make_job_name(script)
-    if settings["job"] is None and given.get("rdzv_id") is not None:
-        try:
-            job_name(job)
-        except ValueError as error:
-            raise UsageError(f"--rdzv-id {error}") from None
-    named = settings["job"] is not None or given.get("rdzv_id") is not None
-    run_dir = settings["log_dir"] or directory / DEFAULT_PARENT / job
+        node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=known_rank)
+    # torchrun accepts any text as an id, while a job's name is part of file names.
+    rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
+    job = settings["job"] or rdzv_id or make_job_name(script)
+    named = bool(settings["job"] or rdzv_id)
+    run_dir = settings["log_dir"] or directory / (environ.get("PET_LOG_DIR") or DEFAULT_PARENT) / job
     if node is not None and node_rank > 0 and (named or settings["log_dir"] is not None):
         node = replace(node, run_dir=run_dir)
     return RunOptions(
@@ -193,7 +201,7 @@ def choose(
         fill_grace_s=settings["fill_grace"],
         slurm_borrow=settings["slurm_borrow"],
         slurm_partition=settings["slurm_partition"],
-        stop_grace_s=settings["shutdown_timeout"],
+        stop_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
         max_restarts=settings["max_restarts"],
         hang_timeout_s=settings["hang_timeout"],
         replica_check_steps=settings["replica_check_steps"],
@@ -207,12 +215,26 @@ def choose(
         trust=trust,
         telemetry=choose_telemetry(settings, environ),
         node=node,
+        signals=settings["signals_to_handle"],
+        env=exported(
+            given,
+            job=job,
+            max_restarts=settings["max_restarts"],
+            signals=settings["signals_to_handle"],
+            controller_port=bind.port,
+        ),
+        rank_inferred=settings["node_rank"] is None,
+        reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
     )
 
 
+def _grace_s(settings: Mapping[str, Any], default_s: float) -> float:
+    return default_s if settings["shutdown_timeout"] is None else float(settings["shutdown_timeout"])
+
+
 def _meeting(
-    settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int
-) -> tuple[Endpoint | None, int]:
+    settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int, environ: Mapping[str, str]
+) -> tuple[Endpoint | None, int | None]:
     """Where the nodes meet and which of them this is; torchrun's static flags serve as well."""
     endpoint, node_rank = settings["rdzv_endpoint"], settings["node_rank"]
     spare = settings["spare_node"] or (node_rank or 0) >= nnodes
@@ -230,11 +252,8 @@ def _meeting(
         )
     if endpoint.port == 0:
         raise UsageError("--rdzv-endpoint needs a port that every node knows, not 0")
-    if node_rank is None:
-        raise UsageError(
-            f"--nnodes {nnodes} needs --node-rank: 0 on the node of --rdzv-endpoint, then 1, 2, ... "
-            "(from N on: nodes for spares)"
-        )
+    if node_rank is None and not settings["spare_node"]:
+        node_rank = find_node_rank(endpoint, nnodes, environ, binds=settings["bind"] is not None)
     if node_rank == 0 and settings["spare_node"]:
         raise UsageError("node 0 hosts ranks: --spare-node belongs to the others")
     return endpoint, node_rank
@@ -247,30 +266,36 @@ def _node(
     sources: SourceOptions,
     *,
     alone: bool,
-    node_rank: int,
+    node_rank: int | None,
 ) -> NodeOptions:
     per_node, spares = settings["nproc_per_node"], settings["spares"]
     slots = settings["slots"]
     if slots is None:
         slots = per_node + spares if alone else per_node
-    spare = settings["spare_node"] or node_rank >= settings["nnodes"]
+    spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"]
     if alone and per_node + spares > slots:
         raise UsageError(
             f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} slots, --slots gives {slots}"
         )
     if not spare and per_node > slots:
         raise UsageError(f"{per_node} ranks a node need {per_node} slots, --slots gives {slots}")
-    own = {} if alone else {"host": short_host(), "node_rank": str(node_rank)}
+    own = {} if alone else {"host": short_host()}
+    if not alone and node_rank is not None:
+        own["node_rank"] = str(node_rank)
     if spare:
         own["keepstep"] = "spare"
     return NodeOptions(
-        name=settings["node"] or f"node{node_rank}",
+        name=settings["node"] or (None if node_rank is None else f"node{node_rank}"),
+        unranked=node_rank is None,
         slots=slots,
         labels={**own, **settings["labels"]},
         advertise=settings["advertise"] or given.get("local_addr"),
         peer_port=settings["peer_port"],
         run_dir=None,
-        stop_grace_s=settings["shutdown_timeout"],
+        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
+        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
+        signals=settings["signals_to_handle"],
+        numa_binding=settings["numa_binding"],
         join_timeout_s=settings["join_timeout"],
         isolation_timeout_s=settings["isolation_timeout"],
         drain_grace_s=settings["drain_grace"],
@@ -300,7 +325,10 @@ def choose_agent(
         advertise=settings["advertise"],
         peer_port=settings["peer_port"],
         run_dir=settings["log_dir"],
-        stop_grace_s=settings["shutdown_timeout"],
+        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
+        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
+        signals=settings["signals_to_handle"],
+        numa_binding=settings["numa_binding"],
         join_timeout_s=settings["join_timeout"],
         isolation_timeout_s=settings["isolation_timeout"],
         drain_grace_s=settings["drain_grace"],

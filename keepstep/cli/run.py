@@ -44,7 +44,7 @@ def run(
     slurm_partition: Annotated[_Text, _option("--slurm-partition", help="Slurm partition for agents on such machines [Slurm's own default].", metavar="NAME")] = None,
     hang_timeout: Annotated[_Text, _option("--hang-timeout", help="Replace a worker that is idle this long while other ranks wait for it; 0 disables [10min].", metavar="DURATION")] = None,
     replica_check_steps: Annotated[_Text, _option("--replica-check-steps", help="Compare all replicated state between ranks within this many steps; 0 turns the periodic comparison off [100].", metavar="N")] = None,
-    max_restarts: Annotated[_Text, _option("--max-restarts", help="Workers started for want of a spare, at most [3].", metavar="N")] = None,
+    max_restarts: Annotated[_Text, _option("--max-restarts", help="Workers started for lack of a spare, at most [only crash loops are limited].", metavar="N")] = None,
     job: Annotated[_Text, _option("--job", help="The job's name [made from the script's and the time].", metavar="NAME")] = None,
     log_dir: Annotated[_Text, _option("--log-dir", help="The run directory [keepstep-runs/JOB].", metavar="DIR")] = None,
     redirects: Annotated[_Text, _option("-r", "--redirects", help="Streams that go to the log files only: 0..3, or 0:1,1:3.", metavar="STREAMS")] = None,
@@ -53,7 +53,7 @@ def run(
     record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record of a rank [4MiB].", metavar="SIZE")] = None,
     record_ack: Annotated[_Text, _option("--record-ack", help="How long a gate waits until another node has the ranks' records [0.2].", metavar="SECONDS")] = None,
     preload: Annotated[_Text, _option("--preload", help="Modules that each node imports once; workers are forked from there.", metavar="MODULES")] = None,
-    shutdown_timeout: Annotated[_Text, _option("--shutdown-timeout", help="Between SIGTERM and SIGKILL when the job is stopped [5].", metavar="SECONDS")] = None,
+    shutdown_timeout: Annotated[_Text, _option("--shutdown-timeout", help="Time between a forwarded signal and SIGKILL [30].", metavar="SECONDS")] = None,
     drain_grace: Annotated[_Text, _option("--drain-grace", help="On a node that does not host the controller: as in keepstep agent [20].", metavar="SECONDS")] = None,
     drain_signal: Annotated[_Text, _option("--drain-signal", help="Likewise [TERM].", metavar="NAME")] = None,
     controller_port: Annotated[_Text, _option("--controller-port", help="The controller's port on 127.0.0.1 [any free one].", metavar="PORT")] = None,
@@ -70,7 +70,7 @@ def run(
     no_python: Annotated[bool, _flag("--no-python", help="SCRIPT is a program of its own.")] = False,
     standalone: Annotated[bool, _flag("--standalone", help="As in torchrun; always so on one node.")] = False,
     nnodes: Annotated[_Text, _option("--nnodes", help="Nodes that play ranks [1].", metavar="N")] = None,
-    node_rank: Annotated[_Text, _option("--node-rank", help="Which node this is: 0 hosts the controller; from N on, spares only.", metavar="R")] = None,
+    node_rank: Annotated[_Text, _option("--node-rank", help="Which node this is: 0 hosts the controller; from N on, spares only [detected].", metavar="R")] = None,
     rdzv_endpoint: Annotated[_Text, _option("--rdzv-endpoint", help="Where node 0 is reached, the same on every node.", metavar="HOST:PORT")] = None,
     bind: Annotated[_Text, _option("--bind", help="Where node 0 listens [--rdzv-endpoint; 127.0.0.1 on one node].", metavar="HOST:PORT")] = None,
     advertise: Annotated[_Text, _option("--advertise", help="This node's address for the others [that which leads to node 0].", metavar="ADDR")] = None,
@@ -95,19 +95,20 @@ def run(
     start_method: Annotated[_Text, _option("--start-method", help="", hidden=True)] = None,
     event_log_handler: Annotated[_Text, _option("--event-log-handler", help="", hidden=True)] = None,
     role: Annotated[_Text, _option("--role", help="", hidden=True)] = None,
-    signals_to_handle: Annotated[_Text, _option("--signals-to-handle", help="", hidden=True)] = None,
+    signals_to_handle: Annotated[_Text, _option("--signals-to-handle", help="Signals that are forwarded to the ranks and stop the job, besides TERM, INT, HUP and QUIT [SIGUSR1,SIGUSR2].", metavar="LIST")] = None,
     logs_specs: Annotated[_Text, _option("--logs-specs", help="", hidden=True)] = None,
-    numa_binding: Annotated[_Text, _option("--numa-binding", help="", hidden=True)] = None,
+    numa_binding: Annotated[_Text, _option("--numa-binding", help="Bind workers to CPUs near their GPU: node, socket, exclusive or core-complex [none].", metavar="MODE")] = None,
     duplicate_stdout_filters: Annotated[_Text, _option("--duplicate-stdout-filters", help="", hidden=True)] = None,
     duplicate_stderr_filters: Annotated[_Text, _option("--duplicate-stderr-filters", help="", hidden=True)] = None,
     run_path: Annotated[bool, typer.Option("--run-path", "--run_path", hidden=True)] = False,
-    virtual_local_rank: Annotated[bool, typer.Option("--virtual-local-rank", "--virtual_local_rank", hidden=True)] = False,
+    virtual_local_rank: Annotated[bool, typer.Option("--virtual-local-rank", "--virtual_local_rank", help="Each worker sees only its own GPU, and has LOCAL_RANK=0.", show_default=False)] = False,
 ) -> None:  # fmt: skip
     """Start a training script on several ranks, with spares that take over when one dies."""
     from keepstep.cli import options, torchrun_flags
 
-    given = options.as_typed(ctx.params)
-    torchrun_flags.check(given)
+    given = torchrun_flags.with_environment(options.as_typed(ctx.params), os.environ)
+    as_script = given.get("run_path") is not None  # takes precedence, as in torchrun
+    module, no_python = (given.get(key) is not None and not as_script for key in ("module", "no_python"))
     chosen = options.choose(
         given,
         script=script,

@@ -19,7 +19,8 @@ class LaunchState:
         master_addr: Address of the node on which rank 0 was started; empty if unknown.
         restart_count: How often all ranks have been restarted.
         init_called: Whether any worker has reached `keepstep.init()`.
-        notice_at_s: When to report that none has; None once reported.
+        exited_without_init: Whether a worker ran the script to its end without it.
+        notice_at_s: When to report that the job is unprotected; None once reported.
         relaunching: The previous workers are being killed, and all ranks start again afterwards.
     """
 
@@ -27,5 +28,6 @@ class LaunchState:
     master_addr: str = ""
     restart_count: int = 0
     init_called: bool = False
+    exited_without_init: bool = False
     notice_at_s: float | None = None
     relaunching: bool = False

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from keepstep.core.first_start import USAGE_EXIT_CODE as USAGE_EXIT_CODE
+from keepstep.core.first_start import before_init, runs_unprotected
 from keepstep.core.job_state import Complaint, Ending, JobState
+from keepstep.core.launch_state import RANK_READ_EXIT_CODE
 from keepstep.core.membership import Standing, Worker
 from keepstep.core.observing import UNWOUND_EXIT_CODE, victim_of
 from keepstep.core.process_status import exit_code_of
-from keepstep.core.spare_checks import ended_rehearsing, ended_unfit, rehearsal_failed
+from keepstep.core.spare_checks import ended_rehearsing, ended_unfit, rank_was_read, rehearsal_failed
 from keepstep.core.waiting import refill_later
-
-USAGE_EXIT_CODE = 2
 
 
 def process_lost(
@@ -86,6 +87,14 @@ def _spare_lost(
         state.say(f"spare {who} failed its check and has ended: see {log}", "warning")
         refill_later(state, now_s)
         return
+    if before is Standing.PARKED and status == RANK_READ_EXIT_CODE:
+        rank_was_read(state)
+        refill_later(state, now_s)
+        return
+    if status == 0 and before_init(state):
+        state.members.launch.exited_without_init = True
+    if runs_unprotected(state):
+        return  # see `first_start.supervise`
     if before is Standing.STARTING:
         state.start_failures += 1
         code = exit_code_of(status)

@@ -186,7 +186,7 @@ class Membership:
                 for slot in range(self.slots[node])
                 if slot not in taken[node] and (node, slot) not in lost
             ]
-            self._free = (key, sorted(free, key=lambda at: (self._for_spares(*at), failed[at])))
+            self._free = (key, sorted(free, key=lambda at: (self.for_spares(*at), failed[at])))
         return self._free[1]
 
     def by_name(self) -> list[str]:
@@ -202,7 +202,7 @@ class Membership:
     def _node_key(self, node: str) -> tuple[object, ...]:
         return (node in self.late, self.ordinals.get(node, len(self.slots)), natural(node))
 
-    def _for_spares(self, node: str, slot: int) -> bool:
+    def for_spares(self, node: str, slot: int) -> bool:
         return node in self.late or 0 < self.ranks_per_node <= slot
 
     def of_node(self, node: str) -> list[Worker]:
@@ -254,7 +254,7 @@ class Membership:
         return sorted(
             workers,
             key=lambda worker: (
-                self._for_spares(worker.node, worker.slot),
+                self.for_spares(worker.node, worker.slot),
                 nodes.get(worker.node, len(nodes)),
                 worker.slot,
             ),

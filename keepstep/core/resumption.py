@@ -85,6 +85,10 @@ def _note(state: JobState, body: Mapping[str, Any]) -> None:
             state.members.adopt(
                 Worker(number=int(body["worker"]), node=str(body["node"]), slot=int(body["slot"]))
             )
+        case "launch":
+            launch, first = state.members.launch, int(body["first_worker"])
+            launch.ranks = {first + rank: rank for rank in range(state.config.world_size)}
+            launch.master_addr, launch.restart_count = str(body["master_addr"]), int(body["restart_count"])
         case "node":
             name = str(body["node"])
             labels = {str(key): str(value) for key, value in body["labels"].items()}

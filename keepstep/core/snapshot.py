@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.core.job_state import JobState
 from keepstep.core.keeping import unkept_ranks
+from keepstep.core.launch_state import BEFORE_INIT
 from keepstep.core.membership import Standing, Worker
 from keepstep.core.node_facts import Link, NodeFacts
 from keepstep.core.protection import protection
@@ -129,7 +130,7 @@ def _worker(worker: Worker | None, number: int, last_step: int = 0) -> dict[str,
         "node": worker.node,
         "slot": worker.slot,
         "standing": worker.standing.value,
-        "readiness": worker.readiness,
+        "readiness": "warm" if worker.readiness == BEFORE_INIT else worker.readiness,
         "pid": worker.pid or None,
         # The last gate counts like a step, and is none.
         "step": min(worker.step, last_step or worker.step),

@@ -62,6 +62,12 @@ def rehearsal_failed(state: JobState) -> None:
         _stay_warm(state, "spare_rehearsal", f"{what}: from now on spares stay warm, in keepstep.init()")
 
 
+def rank_was_read(state: JobState) -> None:
+    """A hot spare exited because its script read a rank variable, whose value could not be corrected later."""
+    text = "the script reads RANK or LOCAL_RANK from the environment, so spares stay warm, in keepstep.init()"
+    _stay_warm(state, "spare_rehearsal", f"{text}; use run.rank and run.device to get hot spares")
+
+
 def _stay_warm(state: JobState, about: str, text: str) -> None:
     """From now on no spare builds a model before it has a rank. Said once."""
     if not state.spares_stay_warm:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.fill import reclaim_all, say_leaving
+from keepstep.core.first_start import assign_ranks, before_init, in_rank_order, runs_unprotected, supervise
 from keepstep.core.generations import fresh_generation
 from keepstep.core.job_state import JobState
 from keepstep.core.last_resort import use_barred_slots
+from keepstep.core.launch_state import BEFORE_INIT
 from keepstep.core.membership import Standing, Worker
 from keepstep.core.placement import store_node
 from keepstep.core.restarts import renew_budget
@@ -45,7 +47,7 @@ def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -
 
 def gather_world(state: JobState, now_s: float) -> None:
     size = state.config.world_size
-    if not state.begun:
+    if not state.begun or not supervise(state, now_s):
         return
     missing_nodes = state.config.nodes - (len(state.nodes) - len(state.members.late))
     if missing_nodes > 0 and not state.generations:
@@ -53,9 +55,13 @@ def gather_world(state: JobState, now_s: float) -> None:
         wait_for(state, what, now_s, gives_up=True)
         return
     use_barred_slots(state, size - state.members.useful_count(), f"for a world of {size}")
-    wanted = size + state.config.spares - state.members.useful_count()
+    assign_ranks(state, now_s)
+    wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.useful_count()
     if wanted > 0:
         state.start_workers(state.free_slots()[:wanted], "the world starts")
+    if runs_unprotected(state):
+        supervise(state, now_s)
+        return
     leaving = [job for (node, _), job in state.fill.borrowed.items() if node not in state.suspected]
     if leaving:  # told again: an earlier controller may have ended before it could tell them
         reclaim_all(state, "every rank starts again", now_s)
@@ -67,6 +73,9 @@ def gather_world(state: JobState, now_s: float) -> None:
             store = store_node(state, frozenset(numbers).__contains__)
             generation = fresh_generation(state.generations, numbers, store)
             state.append(generation, f"{size} workers are there: all ranks start at step 0", now_s)
+            for worker in state.members.useful():
+                if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
+                    state.kill(worker.number, "a spare has taken the rank that it was started with")
         return
     state.park_until_s = None
     alive = state.members.alive_count()
@@ -80,6 +89,9 @@ def gather_world(state: JobState, now_s: float) -> None:
         what = f"{size - len(state.spares())} of {size} workers outside of what is drained ({drained})"
     elif leaving:
         what = say_leaving(leaving)
+    elif state.members.launch.notice_at_s is None and before_init(state):
+        state.waiting = None  # already reported, and it may last for the whole job
+        return
     ending = bool(alive) and useful < size and alive >= size
     wait_for(state, what, now_s, gives_up=useful < size and not ending, quiet_at_first=True)
 
@@ -94,13 +106,14 @@ def _kept_out(state: JobState) -> str:
 
 def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float) -> list[Worker]:
     """The workers for ranks 0..N-1: those of the first slots, unless they keep us waiting."""
-    size = state.config.world_size
     living = [worker for worker in state.members.useful() if worker.standing is not Standing.PLAYING]
-    preferred = state.members.in_slot_order(living)[:size]
+    preferred = in_rank_order(state, living)
     if all(worker.standing is Standing.PARKED for worker in preferred):
         return preferred
     if state.park_until_s is None:
         state.park_until_s = now_s + state.config.park_grace_s
     if now_s < state.park_until_s:
         return []
-    return state.members.in_slot_order(spares)[:size]
+    state.park_until_s = None
+    # A spare that waits before init() is no further than a rank that is still preparing its data.
+    return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import Any
 
 from keepstep.trainer.forked_end import keep_inherited, work_and_end
+from keepstep.trainer.rank_environment import guard_rank_variables, recording_rank_reads
 
 MOST_BYTES = 1 << 20  # of an order; the socket's own limit is lower
 OWN = ("keepstep.trainer.api",)  # every script that is protected needs it
@@ -113,6 +114,8 @@ def _become(order: Mapping[str, Any], descriptors: Sequence[int], told: int) -> 
         for descriptor, number in zip(descriptors, (1, 2), strict=True):
             os.dup2(descriptor, number)
             os.close(descriptor)
+        if order.get("cpus"):
+            os.sched_setaffinity(0, order["cpus"])
         environment = order["environment"]
         for name in os.environ.keys() - environment.keys():
             del os.environ[name]
@@ -175,19 +178,30 @@ def _script_frames(trace: TracebackType | None) -> TracebackType | None:
 
 def main(agent: socket.socket, modules: str) -> None:
     """Import, say so, serve; in the child, be the worker."""
+    from keepstep.trainer.spare_start import wait_for_rank  # which imports this module
+
     signal.signal(signal.SIGINT, signal.default_int_handler)
     gc.disable()  # a million objects are made, none of them garbage
-    for name in (*modules.split(","), *OWN):
-        try:
-            importlib.import_module(name)
-        except Exception as error:
-            agent.send(json.dumps({"error": f"{name}: {type(error).__name__}: {error}"}).encode())
-            return
+    with recording_rank_reads() as early_readers:
+        for name in (*modules.split(","), *OWN):
+            try:
+                importlib.import_module(name)
+            except Exception as error:
+                agent.send(json.dumps({"error": f"{name}: {type(error).__name__}: {error}"}).encode())
+                return
     gc.freeze()  # the collector of a worker leaves the shared pages alone
     gc.enable()
     agent.send(json.dumps({"ready": True}).encode())
     inherited = keep_inherited()
     order = serve(agent)
+    for name in sorted(early_readers):
+        print(
+            f"keepstep: warning: {name} looked for its rank when it was preloaded, before any rank was known: "
+            "remove it from --preload",
+            file=sys.stderr,
+        )
+    if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
+        guard_rank_variables(wait_for_rank)
     work_and_end(lambda: run(order["command"]), inherited)
 
 

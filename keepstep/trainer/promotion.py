@@ -23,7 +23,7 @@ from keepstep.trainer.adapters.tensors import storage_key
 from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.groups import Place
 from keepstep.trainer.journal import Journal
-from keepstep.trainer.rank_environment import set_rank_environment
+from keepstep.trainer.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.wire.messages import WHOLE, JournalKept
 from keepstep.wire.page import Phase
 
@@ -101,6 +101,7 @@ class Promotion:
         resets.reset(modules)
         reranker = Reranker(list(session.groups), modules)
         if session.announced is None and session.prepare is None:
+            exit_if_child_read_rank(session)
             session.page.enter(Phase.PARKED)
             held = session.spare_check.held_bytes()
             session.link.send(WorkerParked(worker=session.worker, readiness="hot", held_bytes=held))
@@ -117,6 +118,7 @@ class Promotion:
         if rank != self._rehearsed_rank:
             self._change_rank(reranker, rank)
             session.tell(CopyStarted())  # state that was copied ahead is another rank's
+        set_rank_environment(rank)
         session.learn_shard()
         session.groups.journal = None
         session.groups.settle(solo=False, place=Place.OUTSIDE, poisoned=True)
@@ -145,7 +147,7 @@ class Promotion:
                 f"built as rank {old} it has other parameters than rank {rank}: "
                 "init(symmetric=True) needs the same model on every rank, not the stages of a pipeline"
             )
-        set_rank_environment(rank)
+        set_rank_environment(rank, provisional=True)
         if self._on_rank_change is not None:
             self._on_rank_change(old, rank)
         self._rehearsed_rank = rank

@@ -10,6 +10,7 @@ This module is loaded before the script and must not import torch.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import sys
@@ -184,12 +185,34 @@ def guard_rank_variables(wait_for_rank: Callable[[], int], *, keep_local_rank: b
     os.environ.__class__ = _GuardedEnviron
 
 
+@contextlib.contextmanager
+def recording_rank_reads() -> Iterator[set[str]]:
+    """Collect the packages, other than torch, that look up a rank variable within the block."""
+    packages: set[str] = set()
+
+    class Recording(os._Environ):  # type: ignore[type-arg]
+        def __getitem__(self, name: str) -> str:
+            if name in RANK_VARIABLES and (package := _package(_caller())) != "torch":
+                packages.add(package)
+            return str(super().__getitem__(name))
+
+    original, os.environ.__class__ = os.environ.__class__, Recording
+    try:
+        yield packages
+    finally:
+        os.environ.__class__ = original
+
+
 def enter_init(session: Session) -> None:
     """Called first in `keepstep.init()`: from here on the session knows this worker's rank."""
     # torchrun's default makes NCCL kill the process when a peer fails, which would prevent recovery.
     defaulted = os.environ.pop("KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT", None)
     if defaulted and os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") == defaulted:
         os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+    global _pending
+    if _pending is None and (fixed := os.environ.get("KEEPSTEP_FIXED_RANK")):  # started by a wrapper program
+        _pending = _PendingRank(lambda: int(fixed), keep_local_rank=True)
+        _pending.final = int(fixed)
     if _pending is not None:
         _pending.session = session
 

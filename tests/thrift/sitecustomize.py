@@ -67,5 +67,9 @@ if not FORKED_FROM & set(sys.orig_argv):
 if nursery := os.environ.get("TEST_NURSERY"):
     if FORK_SERVER in sys.orig_argv:
         _leave_it_to_the_nursery(nursery)
-    elif PIECES in sys.orig_argv or ("TORCHELASTIC_RUN_ID" in os.environ and sys.orig_argv[1] == "-u"):
+    elif PIECES in sys.orig_argv or (
+        "TORCHELASTIC_RUN_ID" in os.environ
+        and "KEEPSTEP_WORKER" not in os.environ
+        and sys.orig_argv[1] == "-u"
+    ):
         _stand_for_a_fork(f"{nursery}-scripts")

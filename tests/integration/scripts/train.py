@@ -300,7 +300,7 @@ def main() -> None:
                 for one in (optimizer, *others):
                     one.zero_grad()
             if arguments.step_s:
-                slow = {f"slot{os.environ['LOCAL_RANK']}", f"rank{run.rank}"} & {*arguments.slow}
+                slow = {f"slot{os.environ.get('KEEPSTEP_SLOT')}", f"rank{run.rank}"} & {*arguments.slow}
                 time.sleep(arguments.step_s * (1.15 if slow else 1))
     if arguments.counters and run.live:
         assert totals["batches"] == counted == len(totals["history"]), (totals, counted)
