@@ -280,6 +280,10 @@ class Agent:
                 self._workers.tell(action.worker, action)
             case Announce() | AnnounceChange():
                 self._announce(self._announcements.whole(action))
+            case act.SetProtected():
+                self._announcements.protection = action
+                for living in self._workers.living():
+                    self._workers.tell(living.number, action)
             case Release():
                 for number in action.workers:
                     self._announcements.release(number)

@@ -33,6 +33,7 @@ from keepstep.agent.socket import Link
 from keepstep.core.actions import Prepare
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
+from keepstep.wire.chunks import chunk_directory
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.page import DEFAULT_RECORD_BYTES, Page
 from keepstep.wire.ring import ring_path
@@ -261,6 +262,8 @@ class Workers:
         """Remove the pages of workers that died long ago and whose ranks have newer records elsewhere."""
         newest = self._announcements.generation or 0
         for worker in list(self._workers.values()):
+            if worker.died_in is not None and self._superseded(worker):  # large, so freed before the page
+                shutil.rmtree(chunk_directory(worker.page.path), ignore_errors=True)
             if (
                 worker.died_in is not None
                 and worker.died_in + _KEPT_GENERATIONS < newest

@@ -45,7 +45,7 @@ def controller(
     hang_timeout: Annotated[_Text, _option("--hang-timeout", help="Replace a worker that is idle this long while other ranks wait for it; 0 disables [10min].", metavar="DURATION")] = None,
     replica_check_steps: Annotated[_Text, _option("--replica-check-steps", help="Compare all replicated state between ranks within this many steps; 0 turns the periodic comparison off [100].", metavar="N")] = None,
     max_restarts: Annotated[_Text, _option("--max-restarts", help="Workers started for lack of a spare, at most [only crash loops are limited].", metavar="N")] = None,
-    record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record of a rank [4MiB].", metavar="SIZE")] = None,
+    record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record stored inline; larger per-rank state is stored in chunks [4MiB].", metavar="SIZE")] = None,
     record_ack: Annotated[_Text, _option("--record-ack", help="How long a gate waits until another node has the ranks' records [0.2].", metavar="SECONDS")] = None,
     preload: Annotated[_Text, _option("--preload", help="Modules that each node imports once; workers are forked from there.", metavar="MODULES")] = None,
     shutdown_timeout: Annotated[_Text, _option("--shutdown-timeout", help="Time between a forwarded signal and SIGKILL [30].", metavar="SECONDS")] = None,

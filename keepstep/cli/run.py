@@ -50,7 +50,7 @@ def run(
     redirects: Annotated[_Text, _option("-r", "--redirects", help="Streams that go to the log files only: 0..3, or 0:1,1:3.", metavar="STREAMS")] = None,
     tee: Annotated[_Text, _option("-t", "--tee", help="Streams that go to console and log files: 0..3, or 0:1,1:3.", metavar="STREAMS")] = None,
     local_ranks_filter: Annotated[_Text, _option("--local-ranks-filter", help="Show only these slots on the console.", metavar="0,1")] = None,
-    record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record of a rank [4MiB].", metavar="SIZE")] = None,
+    record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record stored inline; larger per-rank state is stored in chunks [4MiB].", metavar="SIZE")] = None,
     record_ack: Annotated[_Text, _option("--record-ack", help="How long a gate waits until another node has the ranks' records [0.2].", metavar="SECONDS")] = None,
     preload: Annotated[_Text, _option("--preload", help="Modules that each node imports once; workers are forked from there.", metavar="MODULES")] = None,
     shutdown_timeout: Annotated[_Text, _option("--shutdown-timeout", help="Time between a forwarded signal and SIGKILL [30].", metavar="SECONDS")] = None,

@@ -244,8 +244,8 @@ def test_what_the_library_refuses_is_one_line_and_code_2(launch: Callable[..., L
 
 def test_a_script_that_never_calls_init_is_told_so(launch: Callable[..., Launched]) -> None:
     job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--silent")
-    assert job.end() == 2
-    assert "without calling keepstep.init()" in job.said
+    assert job.end() == 0
+    assert "runs unprotected" in job.said and "without calling keepstep.init()" in job.said
     assert_nothing_is_left(job)
 
 
