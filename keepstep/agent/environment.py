@@ -64,7 +64,7 @@ def command_line(spec: JobSpec) -> list[str]:
 
 def spare_command_line(spec: JobSpec) -> list[str]:
     """The same for a worker without a rank: see `keepstep.trainer.spare_start`."""
-    return [sys.executable, "-u", "-c", _START_SPARE, spec.launch, *command_line(spec)]
+    return [sys.executable, "-u", "-c", _START_SPARE, *command_line(spec)]
 
 
 def worker_environment(

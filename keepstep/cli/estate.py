@@ -57,6 +57,7 @@ def kit_of(options: RunOptions, spec: JobSpec, port: int) -> dict[str, Any]:
         "max_restarts": options.max_restarts,
         "hang_timeout": options.hang_timeout_s,
         "replica_check_steps": options.replica_check_steps,
+        "signals_to_handle": ",".join(one.name for one in options.signals),
         "takeover_timeout": options.takeover_s,
         "record_limit": options.record_limit_bytes,
         "record_ack": options.record_ack_s,

@@ -128,7 +128,7 @@ def _become(order: Mapping[str, Any], descriptors: Sequence[int], told: int) -> 
 
 
 def run(command: Sequence[str]) -> None:
-    """Run `[python, -u, script, ...]` or `[python, -u, -m, module, ...]` as Python itself would."""
+    """Run `[python, -u, ...]` with a script, `-m MODULE` or `-c CODE`, as Python itself would."""
     sys.orig_argv = list(command)
     _reseed()
     words = list(command[2:])
@@ -136,6 +136,10 @@ def run(command: Sequence[str]) -> None:
         sys.argv = words[1:]
         sys.path[0] = os.getcwd()
         _guarded(lambda: runpy._run_module_as_main(words[1]))  # type: ignore[attr-defined]
+        return
+    if words[0] == "-c":
+        sys.modules["__main__"], sys.argv = types.ModuleType("__main__"), ["-c", *words[2:]]
+        _guarded(lambda: exec(words[1], vars(sys.modules["__main__"])))
         return
     script = words[0]
     try:

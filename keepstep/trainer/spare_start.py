@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -88,14 +89,27 @@ def wait_for_rank() -> int:
     return _RankWaiter().wait()
 
 
+def _python_arguments(command: list[str]) -> list[str] | None:
+    """The arguments if this interpreter can run the command itself; None for any other program."""
+    program = os.path.abspath(shutil.which(command[0]) or "")
+    # The directory identifies the virtual environment, whose interpreter is only a link.
+    if os.path.dirname(program) != os.path.dirname(sys.executable) or not os.path.samefile(
+        program, sys.executable
+    ):
+        return None
+    words = command[2:] if command[1:2] == ["-u"] else command[1:]
+    runnable = words and (not words[0].startswith("-") or (words[0] in ("-m", "-c") and len(words) > 1))
+    return words if runnable else None
+
+
 def main() -> None:
-    """Run the command in `sys.argv[2:]`. `sys.argv[1]` is "script", "module" or "program"."""
-    launch, *command = sys.argv[1:]
-    if launch != "program":
+    """Run the command in `sys.argv[1:]`."""
+    command = sys.argv[1:]
+    if (arguments := _python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
             forkserver.show_as(command, os.environ)
         guard_rank_variables(wait_for_rank)
-        forkserver.run(command)
+        forkserver.run([command[0], "-u", *arguments])
         return
     # Wrapper scripts often derive CUDA_VISIBLE_DEVICES or a CPU binding from LOCAL_RANK.
     guard_rank_variables(wait_for_rank, keep_local_rank=bool(local_rank.cuda_devices()))

@@ -34,7 +34,7 @@ def gone(pid: int) -> bool:
 
 
 def test_a_worker_finds_its_environment_and_parks(node: Any) -> None:
-    code = "import os, worker_side; print(dict(os.environ)); " + PARK
+    code = "import os, worker_side; print({k.decode(): v.decode() for k, v in os.environb.items()}); " + PARK
 
     async def story() -> None:
         async with node(code, args=("-u", "-c", code, "one")) as n:

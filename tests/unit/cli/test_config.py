@@ -39,6 +39,8 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "replace-unit": "node",
         "sources": "host,kernel",
         "drain-signal": "usr1",
+        "signals-to-handle": "SIGTERM,usr1",
+        "numa-binding": "node",
         "preload": "torch",
     }.get(setting.name, "3")
     values = [

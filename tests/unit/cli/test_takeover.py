@@ -18,6 +18,7 @@ from keepstep.errors import UsageError
 
 # What belongs to a place, or is a secret of it; `job_named`: there it is always named.
 OF_THE_PLACE = {"run_dir", "bind", "endpoint", "trust", "node", "node_rank", "job_named", "estate"}
+OF_THE_PLACE |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
 
 def options_of(folder: Path) -> RunOptions:
@@ -38,6 +39,9 @@ def options_of(folder: Path) -> RunOptions:
         "slurm_partition": "p",
         "shutdown_timeout": "11",
         "max_restarts": "12",
+        "hang_timeout": "14min",
+        "replica_check_steps": "15",
+        "signals_to_handle": "SIGALRM",
         "takeover_timeout": "13",
         "record_limit": "1MiB",
         "record_ack": "0.5",

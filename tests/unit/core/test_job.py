@@ -44,7 +44,7 @@ def test_a_slow_first_slot_does_not_hold_the_start_for_long() -> None:
     for worker in (1, 2):
         job.tell(WorkerParked(worker=worker, readiness="warm"))
     [announce] = of(Announce, job.let_time_pass(11.0))
-    assert announce.generation.ranks == (1, 2)
+    assert announce.generation.ranks == (2, 1)
 
 
 def test_spares_stand_by_as_a_rank_that_is_not_zero() -> None:
@@ -59,10 +59,11 @@ def test_a_script_that_dies_before_init_ends_the_job_with_its_code() -> None:
     assert end.exit_code == 1 and "before it reached keepstep.init()" in end.reason
 
 
-def test_a_script_that_never_calls_init_is_told_so() -> None:
+def test_a_rank_that_skips_init_while_others_call_it_is_an_error() -> None:
     job = Job(JobMachine(JobConfig(world_size=2)))
     job.tell(AgentJoined(node="here", slots=2))
-    [end] = of(EndJob, job.die(0, status=0))
+    job.die(0, status=0)
+    [end] = of(EndJob, job.tell(WorkerParked(worker=1, readiness="warm")))
     assert end.exit_code == 2 and "without calling keepstep.init()" in end.reason
 
 
