@@ -104,6 +104,8 @@ PIECES: dict[str, str] = {
     f"{_DIST}.tensor.DTensor._spec": SHARDS,
     f"{_DIST}.tensor._dtensor_spec.DTensorSpec": SHARDS,
     "torch.Tensor._post_accumulate_grad_hooks": GATE,
+    "torch.Tensor._indices": REDO,
+    "torch.Tensor._values": REDO,
     "torch.Tensor._version": REDO,
     "torch.Tensor.is_inference": REDO,
     "torch.nn.modules.batchnorm._NormBase": REDO,
@@ -117,6 +119,7 @@ PIECES: dict[str, str] = {
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._try_get_data": LOADERS,
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._try_put_index": LOADERS,
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._reset": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._shutdown_workers": LOADERS,
 }
 
 # What PyTorch 2.11 and 2.12 offer instead.
@@ -144,6 +147,8 @@ OF_OBJECTS: dict[str, str] = {
     "Module._forward_hooks": RESET,
     "Module._forward_hooks_always_called": RESET,
     "Module._forward_hooks_with_kwargs": RESET,
+    "Module._forward_pre_hooks": REDO,
+    "Module._modules": REDO,
     "Module._non_persistent_buffers_set": REDO,
     "Join._enable": GATE,
     "Optimizer._optimizer_step_pre_hooks": GATE,

@@ -22,6 +22,7 @@ SUCCESS, INVALID_ARGUMENT, IN_PROGRESS = 0, 4, 7  # ncclResult_t
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
 }
 
@@ -144,6 +145,17 @@ def an_asynchronous_error_needs_an_abort() -> None:
     torch.cuda.synchronize()
 
 
+def a_cuda_error_surfaces_in_a_running_collective() -> None:
+    connect()
+    control.configure(collective_ms=1000)
+    control.inject_cuda_error_in_collective()
+    work = dist.all_reduce(cuda(1), async_op=True)
+    for call in (torch.cuda.synchronize, work.is_completed):
+        with pytest.raises(torch.AcceleratorError, match="ECC error"):
+            call()
+    os._exit(0)  # PyTorch cannot shut down without the device
+
+
 class UniqueId(ctypes.Structure):
     _fields_ = (("internal", ctypes.c_char * 128),)
 
@@ -187,6 +199,7 @@ def test_collective_semantics(lane: Lane, case: Callable[[], None]) -> None:
         abort_ends_the_wait_for_a_dead_peer,
         abort_can_block_behind_another_communicator,
         an_asynchronous_error_needs_an_abort,
+        a_cuda_error_surfaces_in_a_running_collective,
     ],
 )
 def test_blocking_and_errors(stub: Lane, case: Callable[[], None]) -> None:

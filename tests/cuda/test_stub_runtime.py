@@ -29,6 +29,22 @@ def gradients_match_the_cpu() -> None:
         assert device.linear1(samples.to("cuda:1")).dtype == torch.bfloat16
 
 
+def operators_match_the_cpu() -> None:
+    for compute in (
+        lambda x: ((x << 3 | 1) & 0xFF ^ 5) % 7,
+        lambda x: x.clone().bitwise_and_(6).bitwise_right_shift_(1).mul_(3),
+        lambda x: torch.bitwise_and(x, 3, out=x.new_empty(0)),
+        lambda x: torch.where(x > 4, 2**x, 0) // 3,
+        lambda x: (1 - x.bfloat16() / 4).view(torch.int16).sum(1),
+        lambda x: x[[2, 0]].cumsum(1).topk(2).values,
+        lambda x: torch.nn.functional.cross_entropy(x.float(), x[:, 0] % 3),
+        lambda x: torch.nn.functional.embedding(x % 3, x.float()),
+        lambda x: torch.conv1d(x.float(), x.float()[None]),
+    ):
+        host = torch.arange(12).view(3, 4)
+        torch.testing.assert_close(compute(host.cuda()).cpu(), compute(host))
+
+
 def mixed_devices_are_rejected() -> None:
     for other in ("cpu", "cuda:1"):
         with pytest.raises(RuntimeError, match="same device"):
@@ -145,6 +161,7 @@ def has_no_gpu() -> None:
     "case",
     [
         gradients_match_the_cpu,
+        operators_match_the_cpu,
         mixed_devices_are_rejected,
         each_device_has_its_own_generator,
         the_host_cannot_read_device_memory,

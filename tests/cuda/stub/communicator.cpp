@@ -12,7 +12,7 @@
 #include <set>
 #include <thread>
 
-Variable stub_collective_ms, stub_abort_waits, stub_nccl_operations;
+Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations;
 
 using namespace stub;
 namespace fs = std::filesystem;
@@ -46,7 +46,8 @@ void connect_ranks(ncclComm_t comm, char gpu) try {
 void execute(const Operation& operation, int64_t latency_ms) try {
   auto due = std::chrono::steady_clock::now() + std::chrono::milliseconds(latency_ms);
   operation.comm->await([&] { return std::chrono::steady_clock::now() >= due; });
-  operation.body();
+  if (stub_collective_cuda_error) stub_cuda_error = stub_collective_cuda_error.load();
+  else operation.body();
 } catch (Aborted) {
 }
 

@@ -43,6 +43,11 @@ def inject_cuda_error(code: int = ECC_ERROR) -> None:
     variable("cuda_error").value = code
 
 
+def inject_cuda_error_in_collective(code: int = ECC_ERROR) -> None:
+    """Like `inject_cuda_error`, but while the next NCCL operation runs. Use it with `collective_ms`."""
+    variable("collective_cuda_error").value = code
+
+
 def inject_nccl_error(code: int = NCCL_REMOTE_ERROR) -> None:
     """Put all existing communicators into an asynchronous error state. New communicators work."""
     library.stub_fail_communicators(code)

@@ -161,6 +161,15 @@ def _kernel(name: str, op: Any) -> Callable[..., Any]:
     random = torch.Tag.nondeterministic_seeded in op.tags
     data_dependent = not DATA_DEPENDENT.isdisjoint(op.tags)
 
+    tensor_positions = [
+        i for i, argument in enumerate(op._schema.arguments) if str(argument.type) == "Tensor"
+    ]
+
+    def overload_for(args: tuple[Any, ...]) -> Any:
+        """The dispatcher unwraps Python numbers, which then match only the operator's scalar overload."""
+        unwrapped = any(isinstance(args[i], int | float | complex) for i in tensor_positions if i < len(args))
+        return op.overloadpacket if unwrapped else op
+
     def reads_back(args: tuple[Any, ...]) -> bool:
         if name == "index":
             return any(index is not None and index.is_cuda and index.dtype == torch.bool for index in args[1])
@@ -175,7 +184,7 @@ def _kernel(name: str, op: Any) -> Callable[..., Any]:
                 torch.empty(1, device=launch.device).item()
             _begin_kernel(launch.device.index)
             with launch.seeded() if random else contextlib.nullcontext():
-                result = op(*host_args, **host_kwargs)
+                result = overload_for(args)(*host_args, **host_kwargs)
             if name.startswith("_foreach_") and name.endswith("_"):
                 torch.autograd.graph.increment_version(args[0])  # the native kernels do this themselves
             return launch.to_device(result)

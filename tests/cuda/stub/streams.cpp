@@ -70,8 +70,9 @@ bool on_training_thread() {
 
 // Polling until completion, with nothing queued meanwhile, is a host wait too.
 cudaError_t query(void* handle, const Tasks& tasks) {
+  bool done = all_done(tasks);
   TRY(persistent_error());
-  if (!all_done(tasks)) {
+  if (!done) {
     if (on_training_thread()) failed_queries[handle]++;
     return cudaErrorNotReady;
   }

@@ -18,6 +18,9 @@ NOT_TORCHS = {
     *("_DummyThread", "_config", "_exit", "_fields", "_inst", "_reader", "_registry", "_run_exitfuncs"),
     *("_run_module_as_main", "_bit_generator", "_rand", "_getframe", "_Environ"),
     *("_inheriting", "_keepstep", "_reduce"),
+    # Accelerate and torchdata
+    *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
+    "_initial_iter_for_state_dict",
 }
 # Marks that PyTorch leaves on some objects only: where they are not, there is nothing to look at.
 SELDOM = {"_in_backward_optimizers", "_pin_memory_thread", "_pin_memory_thread_done_event", "_st_info"}
