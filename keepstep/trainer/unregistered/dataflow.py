@@ -147,7 +147,9 @@ class Dataflow:
     def _read(self, node: ast.expr) -> set[str]:
         key = self._key(node)
         if not key:
-            return self._visit(node)
+            return (
+                self._visit(node.value, node.slice) if isinstance(node, ast.Subscript) else self._visit(node)
+            )
         if not self._defined(key):
             self.live.add(key)
         if isinstance(node, ast.Subscript):

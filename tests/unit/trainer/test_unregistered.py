@@ -99,6 +99,7 @@ CASES = {
         {"a": True, "b": True, "c": True},
     ),
     "learning rate": ("n = 0", "for g in optimizer.param_groups: g['lr'] = n / 10\ntrain(); n += 1", {"n": True}),
+    "indexed result": ("n = 0", "n += 1; train(divmod(n, 2)[0])", {"n": True}),
     "condition": ("n = 0", "n = 1 - n\nif n: train()", {"n": True}),
     "rare change": ("w = 1", "if step.index == 11: w /= 2\ntrain(w)", {"w": True}),
     "first value": ("w = None", "loss = train(w or 1)\nif w is None: w = loss.item()", {"w": True}),
