@@ -114,6 +114,6 @@ def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float
         state.park_until_s = now_s + state.config.park_grace_s
     if now_s < state.park_until_s:
         return []
-    state.park_until_s = None
+    state.park_until_s = now_s + max(state.config.park_grace_s, 1.0)  # in case they are too few
     # A spare that waits before init() is no further than a rank that is still preparing its data.
     return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

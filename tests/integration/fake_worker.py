@@ -148,6 +148,7 @@ def main() -> None:
         raise SystemExit(0)
     if options.stubborn:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
     if options.child:
         subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
     Player(options).play()

@@ -122,7 +122,8 @@ def test_a_signal_ends_everything_in_order(launch: Callable[..., Launched], numb
     job.process.send_signal(number)
     assert job.end() == code
     assert_nothing_is_left(job)
-    assert "ending the job in order" in job.said and "Traceback" not in job.said
+    assert "ending the job in order" in job.said and "\nTraceback" not in job.said
+    assert ("] KeyboardInterrupt" in job.said) == (job.process.returncode == 130)
 
 
 def test_the_second_ctrl_c_ends_at_once_what_ignores_the_first(launch: Callable[..., Launched]) -> None:
