@@ -27,6 +27,7 @@ from keepstep.core.protection import (
     never_protected,
     unprotected,
 )
+from keepstep.core.protection_status import publish_protection
 from keepstep.core.restarts import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.spare_checks import check_marks, pursue_checks
 from keepstep.core.telling import tell_changes
@@ -43,6 +44,7 @@ def pursue(state: JobState, now_s: float) -> None:
         return
     _pursue(state, now_s)
     tell_changes(state, now_s)
+    publish_protection(state)
 
 
 def _pursue(state: JobState, now_s: float) -> None:

@@ -35,9 +35,10 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
         state.kill(event.worker, event.summary)
         return
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
-    reason = f"the script failed in {name}{where}: {event.summary}"
+    culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
+    reason = f"{culprit} failed in {name}{where}: {event.summary}"
     until_s = now_s + state.config.exit_wait_s
-    state.ending = Ending(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by="script")
+    state.ending = Ending(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
 
 
 def usage_refused(state: JobState, event: UsageRefused, now_s: float) -> None:

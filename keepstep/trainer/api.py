@@ -36,6 +36,7 @@ from keepstep.trainer.recovery import connect_group, meet, open_fabric
 from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.step import Step
+from keepstep.trainer.torch_pieces import supports_hot_spares
 from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.trainer.unnamed import notice_schedulers
 from keepstep.trainer.unregistered.watch import watch_unregistered
@@ -86,7 +87,7 @@ def init(
         plain.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
         _current = Run(None, None, None)
         return _current
-    _current = _init_protected(backend, symmetric, on_rank_change)
+    _current = _init_protected(backend, symmetric and supports_hot_spares(), on_rank_change)
     return _current
 
 
@@ -195,6 +196,10 @@ class Run:
         self._reports = reports
         self._loop: Loop | None = None
         self._looped = False
+        # Kept for use after dist.destroy_process_group().
+        self._rank, self._world_size = (
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        )
         self._finishes = 0
         self._on_promote: list[Callable[[int], None]] = []
         self._told_of_gpus = False
@@ -223,12 +228,12 @@ class Run:
     @property
     def rank(self) -> int:
         """The rank that this process plays (or rehearses)."""
-        return dist.get_rank()
+        return dist.get_rank() if dist.is_initialized() else self._rank
 
     @property
     def world_size(self) -> int:
         """Number of ranks: fixed for the job's life."""
-        return dist.get_world_size()
+        return self._world_size
 
     @property
     def device(self) -> torch.device:
@@ -273,6 +278,7 @@ class Run:
         return work
 
     def _promoted(self) -> None:
+        self._rank = self.rank
         set_rank_environment(self.rank)
         for work in self._on_promote:
             work(self.rank)
@@ -334,6 +340,7 @@ class Run:
                 step = loop.next_step()
             except StopIteration:
                 self._collectives_at_end = session.groups.collectives
+                session.set_past_barriers(True)
                 return
             try:
                 yield step
@@ -361,6 +368,7 @@ class Run:
             session.leave("the script left its loop over a step that is void", status=EXIT_UNWOUND)
         while not session.closed_gates:
             self._loop.pass_empty_gate()
+        session.set_past_barriers(True)
 
     def report(self, **values: Any) -> None:
         """Note numbers of the step under way (its loss), before optimizer.step(): each committed step has
@@ -387,8 +395,8 @@ class Run:
         It is refused to communicate: the others wait for its end.
         """
         session = self._session
-        if session is None or (self._loop is None and session.checks.failing):  # trained unprotected
-            if dist.get_rank() == 0:
+        if session is None or (self._loop is None and session.checks.failing) or not dist.is_initialized():
+            if self.rank == 0:  # unprotected: there is no commit barrier to pass
                 work()
             return
         if self._loop is None:
@@ -396,6 +404,7 @@ class Run:
         if self._collectives_at_end not in (None, session.groups.collectives):
             session.disable_protection(COLLECTIVE_BEFORE_FINISH)
         self._close_loop()
+        session.set_past_barriers(False)
         done = False
         self._finishes += 1
         while session.closed_gates <= self._finishes:  # one gate ends the loop, and one each work
@@ -409,3 +418,4 @@ class Run:
                 else:
                     done = True
             self._loop.pass_empty_gate()
+        session.set_past_barriers(True)

@@ -19,6 +19,11 @@ PEER_TEXT = re.compile(
     r"gloo.*(Connection closed by peer|Connection reset|Broken pipe|Read error|Write error|Socket closed|Timed out)",
     re.I | re.S,
 )
+# How gloo and c10d reject a collective's arguments. NCCL's backend raises ValueError or TypeError for most.
+ARGUMENT_TEXT = re.compile(
+    r"ProcessGroupGloo::\w+: (invalid|requires|unsupported|Incorrect)|Invalid scalar type|Cannot use ReduceOp"
+    r"|Split sizes doesn't match|Number of tensor splits|Tensor's dim 0 does not divide|Tensors must be contiguous"
+)
 
 # gloo says where in its own sources it was, and wishes good luck.
 GLOO_DECORATION = re.compile(r"\[/\S+:\d+\] |\. This is typically caused by.*", re.S)
@@ -34,6 +39,11 @@ def lost_peer(error: BaseException) -> str | None:
     if isinstance(error, RuntimeError) and PEER_TEXT.search(str(error)):
         return str(error).splitlines()[0][:200]
     return None
+
+
+def is_invalid_argument(error: BaseException) -> bool:
+    """Whether a collective failed because of what the script passed to it."""
+    return ARGUMENT_TEXT.match(str(error)) is not None
 
 
 def is_hardware(error: BaseException) -> bool:

@@ -13,6 +13,7 @@ import functools
 import hashlib
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.errors import StepInterrupted, UsageError
-from keepstep.trainer import solo
+from keepstep.trainer import blame, solo
 from keepstep.trainer.far_gate import GATE_TAG, FarGate
 from keepstep.trainer.groups import Groups, Place
 from keepstep.trainer.journal import Journal, Told, let_the_speaker_hear, outputs_of, with_aliased_outputs
@@ -146,6 +147,18 @@ class ElasticGroup(dist.ProcessGroup):
     def barrier(self, *arguments: Any, **options: Any) -> Any:
         return self.collective("barrier", arguments, options)
 
+    def _get_backend(self, device: torch.device) -> Any:
+        """PyTorch 2.14 asks for the backend's capabilities before it batches sends and receives."""
+        if device.type != "cpu":
+            return super()._get_backend(device)
+        return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
+
+    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Any:
+        """PyTorch 2.14's gather into one tensor, as a gather into its slices."""
+        is_root = options.rootRank == self.getRank()
+        outputs = [list(output.view(self.size(), *tensor.shape))] if is_root else []
+        return self.collective("gather", (outputs, [tensor], options), {})
+
     # ---- one way for every collective -----------------------------------------------------------
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -245,8 +258,10 @@ class ElasticGroup(dist.ProcessGroup):
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None:
         """A collective failed: poison, tell the session, and answer as if every peer were a clone.
 
-        Observing, the error goes on to the script.
+        Observing, the error goes on to the script. So does an error in the arguments, which no recovery would fix.
         """
+        if blame.is_invalid_argument(error) and not self.registry.poisoned:
+            raise error
         self.registry.poison(f"{name} on ranks {self.ranks}: {_first_line(error)}")
         if self.registry.observing:
             raise error

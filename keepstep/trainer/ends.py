@@ -117,6 +117,7 @@ class Ends:
                 summary=f"{kind.__name__}: {error}"[:1000],
                 traceback="".join(traceback.format_exception(kind, error, trace))[-60_000:],
                 hardware=hardware,
+                internal=internal,
                 step=session.page.step,
                 published=session.page.published,
             )

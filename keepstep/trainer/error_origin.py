@@ -15,7 +15,7 @@ _FORWARDING_MODULES = frozenset({"elastic", "work", "buckets", "nccl", "plain"})
 _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
 )
-_DATA_LOADING_FUNCTION = "next_batch"
+_DATA_LOADING_MODULES = ("keepstep.trainer.data", "keepstep.trainer.loaders")
 
 _KEEPSTEP = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -49,12 +49,17 @@ def is_internal(error: BaseException) -> bool:
             ours.append(frame)
         elif not _is_dependency(frame):
             break
-    if not ours or any(frame.f_code.co_name == _DATA_LOADING_FUNCTION for frame in ours):
+    if not ours or any(map(_loads_data, ours)):
         return False
     return (
         _module(ours[0]).rpartition(".")[2] not in _FORWARDING_MODULES
         and ours[0].f_code.co_name not in _FORWARDING_FUNCTIONS
     )
+
+
+def _loads_data(frame: FrameType) -> bool:
+    """An error in a DataLoader worker is raised again without the dataset's frames."""
+    return _module(frame).startswith(_DATA_LOADING_MODULES)
 
 
 def _module(frame: FrameType) -> str:

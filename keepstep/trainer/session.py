@@ -106,6 +106,7 @@ class Session:
         self.plan: Generation | None = None  # announced ahead, and names this spare
         self.lender = Lender(self)
         self.released = False
+        self._past_barriers = False
         self.rehearsing = False
         self.device_type = "cpu"
         self.ends: Ends | None = None
@@ -359,7 +360,7 @@ class Session:
             case Release():
                 with self.lock:
                     self.released = True
-                    self.cut("every rank has finished")
+                    self._abort_if_released()
                     self.lock.notify_all()
             case Fenced(reason=reason):
                 self.leave(reason)
@@ -426,6 +427,17 @@ class Session:
         self.groups.settle(place=Place.OUTSIDE)
 
     # ---- ends -----------------------------------------------------------------------------------
+
+    def set_past_barriers(self, past: bool) -> None:
+        """Note whether the script is running its own code after the loop, with no commit barrier pending."""
+        with self.lock:
+            self._past_barriers = past
+            self._abort_if_released()
+
+    def _abort_if_released(self) -> None:
+        """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
+        if self.released and not self._past_barriers:
+            self.cut("every rank has finished")
 
     def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
         """End this process at once: its id is never used again."""

@@ -16,6 +16,7 @@ from torch.distributed.algorithms.join import Join
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from keepstep.core.protection import LOOP
+from keepstep.trainer.adapters import resets
 from keepstep.trainer.groups import Place
 from keepstep.trainer.reports import Reports
 
@@ -69,7 +70,7 @@ class UnmanagedUpdates:
             return None
         if _open_joins and self._session.world_size > 1:
             return UNDER_JOIN
-        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else None
+        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.obstacle()
 
     def start_unprotected_loop(self, reason: str) -> None:
         """Stay in the setup phase for the rest of the job."""

@@ -112,8 +112,10 @@ class Story:
     incidents: list[dict[str, Any]] = field(default_factory=list)
     innocent: list[int] = field(default_factory=list)
 
-    def assert_cost_nothing(self, name: str, *, recomputed_max: int | None = 1) -> list[dict[str, Any]]:
-        """The harm struck, the losses are the undisturbed ones, no committed step was lost. Returns its incidents."""
+    def assert_cost_nothing(
+        self, name: str, *, recomputed_max: int | None = 1, lost: int = 0
+    ) -> list[dict[str, Any]]:
+        """The harm struck, the losses are the undisturbed ones, `lost` committed steps were lost. Returns its incidents."""
         assert name in self.verdicts, f"the job did not come to it: {self.failure}\n{self.output}"
         verdict = self.verdicts[name]
         struck = (
@@ -125,7 +127,7 @@ class Story:
         assert not verdict.difference, f"{verdict.difference}\n{self.output}"
         for incident in verdict.incidents:
             assert incident["state"] == "closed", incident
-            assert incident["steps_lost"] == 0, incident
+            assert incident["steps_lost"] == lost, incident
             assert recomputed_max is None or incident["steps_recomputed"] <= recomputed_max, incident
         return verdict.incidents
 

@@ -319,7 +319,8 @@ class Starts:
 
     @pytest.mark.parametrize("name", STARTS)
     def test_a_death_in_setup_or_the_first_steps_restarts_every_rank(self, name: str, story: Story) -> None:
-        (incident,) = story.assert_cost_nothing(name, recomputed_max=None)
+        lost = 1 if name == "in the second step" else 0
+        (incident,) = story.assert_cost_nothing(name, recomputed_max=None, lost=lost)
         assert incident["resolution"] == "restarted_in_setup"
 
     def test_a_rank_is_played_by_whoever_there_is(self, story: Story) -> None:

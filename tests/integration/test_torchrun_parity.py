@@ -213,6 +213,44 @@ def test_observed_job_is_unprotected_and_new_group_waits_for_a_late_rank(tmp_pat
     assert job.status == 0 and not job.ledger("incident"), job.output
 
 
+AFTER_THE_LOOP = """
+evaluators = dist.new_group([0, 1])
+for step in run.steps(until=3):
+    with step:
+        update()
+if run.rank < 2:
+    while not step.loop.session.released:  # until the controller has seen rank 2 exit
+        time.sleep(0.01)
+    dist.barrier(evaluators)
+dist.destroy_process_group()
+run.finish(print_result)
+"""
+
+
+def test_ranks_keep_communicating_after_another_has_finished(tmp_path: Path) -> None:
+    job = launch(tmp_path, SETUP + AFTER_THE_LOOP, ranks=3)
+    assert job.status == 0 and list(results(job.worker_log())) == ["0"], job.output
+
+
+INVALID_COLLECTIVES = """
+for step in run.steps(until=5):
+    with step:
+        if step.number == 3:
+            try:
+                dist.all_reduce(torch.ones(1, dtype=torch.int16))
+            except RuntimeError:
+                dist.all_gather([torch.ones(2)] * 2, torch.ones(1))
+        update()
+"""
+
+
+def test_invalid_arguments_to_a_collective_are_the_scripts_error(tmp_path: Path) -> None:
+    job = launch(tmp_path, SETUP + INVALID_COLLECTIVES)
+    [end] = job.ledger("end")
+    assert (job.status, end["by"]) == (1, "script") and "invalid tensor size" in end["reason"], job.output
+    assert not job.ledger("incident")
+
+
 INTERNAL_ERROR = """
 for step in run.steps(until=3):
     with step:
