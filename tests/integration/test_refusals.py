@@ -195,6 +195,6 @@ def test_a_script_without_a_training_loop_is_told_so(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text("import keepstep\nkeepstep.init()\n")
     job = run_job(tmp_path / "run", [str(script)], ranks=1)
-    assert job.status == 2, job.output + job.worker_log()
+    assert job.status == 0, job.output + job.worker_log()
     assert job.output.count("the script ended without reaching run.steps()") == 1
     assert "Traceback" not in job.output

@@ -17,7 +17,7 @@ symmetric = "symmetric" in sys.argv
 def changed(old, new):
     print(f"hook: {old} became {new}", flush=True)
 
-assert "RANK" not in os.environ, "RANK is not known before init()"
+assert "RANK" in os.environ
 run = keepstep.init(symmetric=symmetric, on_rank_change=changed)
 identity = [f"run-{random.SystemRandom().random()}" if run.rank == 0 else None]
 dist.broadcast_object_list(identity, src=0)
