@@ -4,8 +4,8 @@
     keepstep run --nproc-per-node 2 --spares 1 examples/finetune.py --text 'corpus/*.txt' --output tuned
     keepstep prove --kill rank=1,step=3 --kill rank=0,step=6 --kill rank=1,step=9 examples/finetune.py
 
-Without --text it trains on the source code of Python's standard library. It runs on the CPU, with about
-2.5 GB of memory per worker.
+Without --text it trains on the source code of Python's standard library. It runs on the CPU, so by default
+it tunes only the last transformer block.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--accumulate", type=int, default=2, help="micro-batches per update")
     parser.add_argument("--batch", type=int, default=1, help="sequences per rank and micro-batch")
     parser.add_argument("--context", type=int, default=64, help="tokens per sequence")
+    parser.add_argument("--blocks", type=int, default=1, help="tune the last N blocks; 0: the whole model")
     parser.add_argument("--output", help="directory for the tuned model")
     return parser.parse_args()
 
@@ -57,7 +58,13 @@ def main() -> None:
 
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
     model = AutoModelForCausalLM.from_pretrained(arguments.model).train()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
+    if arguments.blocks:
+        blocks = next(module for module in model.modules() if isinstance(module, torch.nn.ModuleList))
+        model.requires_grad_(False)
+        blocks[-arguments.blocks :].requires_grad_(True)
+    optimizer = torch.optim.AdamW(
+        [one for one in model.parameters() if one.requires_grad], lr=5e-5, fused=True
+    )
     scheduler = get_linear_schedule_with_warmup(optimizer, arguments.steps // 10, arguments.steps)
     loader = DataLoader(token_stream(arguments.text, tokenizer, arguments.context), arguments.batch)
     model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)

@@ -130,5 +130,6 @@ def test_finetuning_example_is_identical_after_three_kills() -> None:
     assert done.returncode == 0, done.stderr
     proof = json.loads(done.stdout)
     assert proof["identical"]
+    assert proof["suspects"] == []
     assert proof["committed_steps_lost"] == 0
     assert [incident["bit_exact"] for incident in proof["incidents"]] == [True] * 3

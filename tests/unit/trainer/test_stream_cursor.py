@@ -289,7 +289,7 @@ def test_batches_that_cannot_be_compared_are_reported():
 
 def test_registering_the_loader_too_is_rejected():
     loader = Resumable()
-    with pytest.raises(UsageError, match="'data'. Remove it from run.protect"):
+    with pytest.raises(UsageError, match="already restores the position of 'data'"):
         make_cursor(loader, 1, log=print, on_inexact=print, registered=[("data", loader)])
 
 
