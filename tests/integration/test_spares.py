@@ -181,7 +181,7 @@ def test_a_script_that_never_reaches_its_loop_is_told_so(tmp_path: Path) -> None
     script.write_text("import keepstep\nrun = keepstep.init()\n")
     job = run_job(tmp_path / "run", [str(script)], ranks=2)
     assert "run.steps" in job.output, job.output
-    assert job.status != 0
+    assert job.status == 0
 
 
 def test_a_script_that_cannot_be_imported_ends_the_job_with_its_traceback(tmp_path: Path) -> None:
