@@ -1,4 +1,4 @@
-"""`keepstep.init` for the PyTorch that is installed: the protected one, or, where a piece is missing, none.
+"""`keepstep.init` for the PyTorch that is installed: the protected one, or, where a required piece is missing, none.
 
 What the protected one imports may be missing itself, so that is decided before any of it is loaded.
 """
@@ -12,7 +12,9 @@ from keepstep.trainer import torch_pieces
 
 def load(name: str) -> Any:
     """`init` or `Run`."""
-    missing = torch_pieces.missing()
+    missing = [
+        piece for piece in torch_pieces.missing() if piece.purpose not in torch_pieces.OPTIONAL_FEATURES
+    ]
     if missing:
         from keepstep.trainer import unprotected
 

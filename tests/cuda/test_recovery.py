@@ -8,8 +8,9 @@ from tests.cuda.lane import Lane
 
 pytestmark = pytest.mark.timeout(300)
 
+DDP = "--parallel ddp --norm --steps 20"
 LAYOUTS = [
-    pytest.param("--parallel ddp --norm --steps 20", 2, id="ddp"),
+    pytest.param(DDP, 2, id="ddp"),
     pytest.param("--parallel hsdp --bf16 --symmetric --steps 20", 4, id="hsdp"),
     pytest.param("--parallel tp --steps 20", 4, id="tp"),
 ]
@@ -23,3 +24,17 @@ def test_recovery_from_kills(lane: Lane, program: str, ranks: int) -> None:
 @pytest.mark.parametrize(("program", "ranks"), LAYOUTS)
 def test_planned_migration(lane: Lane, program: str, ranks: int) -> None:
     lane.assert_migrates(program, rank=1, ranks=ranks)
+
+
+def test_cuda_error_in_a_kernel_replaces_the_worker(stub: Lane) -> None:
+    job = stub.assert_recovers(DDP, extra=["--inject", "cuda_error:1:5"])
+    assert "rank 1 finished on cuda:2" in "".join(
+        log.read_text() for log in job.run_dir.glob("logs/*.stdout")
+    )
+
+
+@pytest.mark.parametrize(("program", "ranks"), LAYOUTS)
+def test_healthy_job_logs_no_warnings(lane: Lane, program: str, ranks: int) -> None:
+    """Checks that fail on CUDA tensors disable themselves with a warning, which no other test would notice."""
+    log = lane.baseline(program, ranks).worker_log()
+    assert not [line for line in log.splitlines() if line.startswith("keepstep")], log
