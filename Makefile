@@ -20,7 +20,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Set in many containers; hundreds of processes would each compile all of Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv demo test test-wheel test-cuda test-torch check format soak fuzz bench clean
+.PHONY: help venv demo test retest test-wheel test-cuda test-torch check format soak fuzz bench clean
 
 help:
 	@echo "make venv    the environment in $(VENV), from pinned versions"
@@ -51,6 +51,10 @@ demo: venv
 
 test: venv
 	$(RUN)/python -m pytest tests -m "not soak" -n 3 --durations=15
+
+# For debugging only: CI never retries.
+retest: venv
+	$(RUN)/python -m pytest tests -m "not soak" --last-failed --last-failed-no-failures none
 
 # --confcutdir keeps tests/conftest.py, and with it tests/thrift, out of this stage.
 test-wheel: venv

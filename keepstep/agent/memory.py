@@ -23,7 +23,7 @@ from typing import Any
 from keepstep.agent import cleanup
 from keepstep.agent.announcements import Announcements
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.codec import as_json, from_json
+from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import PROTOCOL_VERSION, JobSpec
 
 FORMAT_VERSION = 1
@@ -184,7 +184,7 @@ def _remembered(file: Path, descriptor: int) -> Remembered | None:
     raw = _read(file)
     if raw is None:
         return None
-    spec = from_json(raw["spec"])
+    spec = stored_job_spec(raw["spec"])
     if not isinstance(spec, JobSpec):
         raise ValueError("no job is described")
     Announcements().load(raw["announcements"])  # raises for what cannot be read

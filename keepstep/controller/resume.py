@@ -17,7 +17,7 @@ from keepstep.core.actions import Persist
 from keepstep.core.job import JobMachine
 from keepstep.core.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.codec import as_json, from_json
+from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
 SAME_CLOCK_S = 1.0  # the difference is the time that writing took, or a correction of the wall clock
@@ -105,9 +105,7 @@ def is_over(ledger: Ledger) -> bool:
 def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
     try:
         raw: Any = json.loads(run_dir.job_file.read_text())
-        # Settings added since the file was written take their defaults.
-        required = {name: raw["spec"][name] for name in ("job", "script", "world_size")}
-        spec = from_json({**as_json(JobSpec(args=(), **required)), **raw["spec"]})
+        spec = stored_job_spec(raw["spec"])
         if not isinstance(spec, JobSpec):
             raise WireError("it describes no job")
         return spec, str(raw["host"]), int(raw["port"])

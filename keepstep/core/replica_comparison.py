@@ -147,7 +147,8 @@ def derive_sets(tables: Mapping[int, Table], per_rank_bytes: int) -> list[Replic
         shared = []
     sets = []
     for ranks in _partition(tables, tables, shared):
-        per_rank, split_by, room = [], list(shared), per_rank_bytes
+        per_rank: list[str] = []
+        split_by, room = list(shared), per_rank_bytes
         for name in sorted(partitions, key=sizes.__getitem__):
             groups = _partition(tables, ranks, [name])
             if len(groups) == 1 or (kinds[name] is Kind.SYNCHRONIZED and 2 * len(groups[0]) > len(ranks)):

@@ -109,6 +109,15 @@ def from_json(value: Any) -> Any:
         raise WireError(f"message is no JSON value: {_short(str(error))}") from None
 
 
+def stored_job_spec(value: Any) -> Any:
+    """Like `from_json`, for a JobSpec in a file: settings added since it was written take their defaults.
+
+    Raises WireError, KeyError or TypeError.
+    """
+    required = {name: value[name] for name in ("job", "script", "world_size")}
+    return from_json({**as_json(messages.JobSpec(args=(), **required)), **value})
+
+
 # ---- one dataclass --------------------------------------------------------------------------------
 
 
