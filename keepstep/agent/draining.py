@@ -12,6 +12,7 @@ from collections.abc import Callable
 from keepstep.agent.announcements import Announcements
 from keepstep.agent.workers import Workers
 from keepstep.core.move_events import LeaveAnnounced
+from keepstep.core.timeouts import DRAIN
 
 LOOK_S = 0.05
 
@@ -37,6 +38,11 @@ class Draining:
         """The controller has forgotten it: the agent came back after a loss of the connection."""
         if self._reason is not None:
             self._send(LeaveAnnounced(node=node, reason=self._reason))
+
+    def default_grace_s(self) -> float:
+        """Enough time to migrate the slowest of this node's ranks."""
+        needed_s = (DRAIN.timeout_s(worker.page.workload) for worker in self._workers.living())
+        return round(max(needed_s, default=DRAIN.minimum_s))
 
     async def run(self, node: str, reason: str, grace_s: float) -> None:
         """Leave as soon as no rank is played here, after `grace_s` seconds all the same."""

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.wire.messages import StoreReply, StoreRequest
 from keepstep.wire.parts import pack_parts
 
@@ -20,7 +21,6 @@ MAX_KEYS = 100_000
 MAX_KEY_CHARS = 4096
 MAX_WAITS = 10_000
 MAX_PARTS = 50_000
-MAX_TIMEOUT_S = 3600.0
 
 Answer = Callable[[StoreReply], None]
 

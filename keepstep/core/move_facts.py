@@ -9,6 +9,8 @@ import enum
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.core.timeouts import StepTimer
+
 POLICY = "the policy"  # who asked for a move or a drain
 
 
@@ -77,6 +79,8 @@ class Moves:
     retired: set[int] = field(default_factory=set)
     pending: bool = False  # the newest generation is planned, and nobody is known to have entered it
     switch_until_s: float | None = None
+    switch_timeout_s: float = 0.0  # of the pending switch
+    step_timer: StepTimer = field(default_factory=StepTimer)
 
     def targets(self) -> dict[int, int]:
         """Worker -> the rank that it is being prepared for."""

@@ -75,6 +75,7 @@ def progressed(
         state.members.workers[number].step = steps[number]
     if told:
         learn_published(state, told[0], published)
+        state.moves.step_timer.observe(state.published, now_s)
     newest = None if state.restarting else state.newest
     if state.incident is not None and newest is not None and generation == newest.number:
         _see_it_over(state, state.incident, now_s)

@@ -11,6 +11,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
+from keepstep.trainer import timeouts
 from keepstep.trainer.adapters import shard
 from keepstep.trainer.adapters.manifest import Manifest
 from keepstep.trainer.promotion import tell_journal
@@ -37,6 +38,8 @@ def describe_state(session: Session, recorder: Recorder) -> None:
     split = session.machine.shard != shard.shard_identity(protected.parameters())
     replica_set = session.machine.shard if split else ""
     manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
+    state_bytes = sum(tensor.nbytes for tensor in protected.tensors().values())
+    timeouts.measure(session, state_bytes, started_now=step == FINGERPRINT_STEP)
     if step == FINGERPRINT_STEP:
         parts = manifest.digests()
         session.link.send(

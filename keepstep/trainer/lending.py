@@ -7,16 +7,21 @@ gate; what crosses at the boundary then is gradients only, and a proof of the st
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
 from keepstep.core.move_events import LendReady
+from keepstep.core.precopy import reason_to_skip
 from keepstep.core.types import Generation
 from keepstep.core.worker_events import PlanDue
 from keepstep.errors import ProtectionError
 from keepstep.trainer.adapters.gradients import gradients_of
+from keepstep.trainer.adapters.tensors import local_part
+from keepstep.trainer.device_transfer import uses_nccl
 from keepstep.trainer.offers import manifest_of, sums_of
 from keepstep.transfer import StateServer
+from keepstep.transfer.pinned import Buffer
 from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -86,9 +91,25 @@ class Lender:
         assert self._server is not None
         planned = self._session.machine.planned is not None
         self._withdraw(self._keys.state)
-        if planned or self._server.awaited(self._keys.state):
-            manifest, buffers = manifest_of(self._session, cursor, closed_gates)
+        if (planned and not self._forced) or self._server.awaited(self._keys.state):
+            session, skip = self._session, self._reason_to_skip()
+            extra = {"skip": skip, "workload": dataclasses.asdict(session.page.workload)}
+            manifest, buffers = manifest_of(
+                session, cursor, closed_gates, tensors={} if skip else None, extra=extra
+            )
             self._offer(self._keys.state, manifest, buffers)
+
+    def _reason_to_skip(self) -> str:
+        session = self._session
+        on_device = [one for one in session.protected.parameters().values() if one.is_cuda]
+        if not on_device:
+            return ""
+        return reason_to_skip(
+            state_bytes=sum(one.nbytes for one in session.protected.tensors().values() if one.is_cuda),
+            gradient_bytes=sum(local_part(one).nbytes for one in on_device if one.requires_grad),
+            window_s=session.page.workload.step_s + PATIENCE_S,
+            nccl=uses_nccl(session),
+        )
 
     def tell_due(self) -> None:
         """Before the gate: when the targets hold this step's state, the switch is due with it."""
@@ -162,7 +183,7 @@ class Lender:
         self._target, self._held_step, self._forced = None, None, False
         self.active = False
 
-    def _offer(self, key: str, manifest: Any, buffers: list[memoryview]) -> None:
+    def _offer(self, key: str, manifest: Any, buffers: list[Buffer]) -> None:
         assert self._server is not None
         self._withdraw(key)
         self._server.offer(key, manifest, buffers)

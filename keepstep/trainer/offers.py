@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from keepstep.trainer import rng, values
+from keepstep.trainer.adapters.fingerprint import device_checksums
 from keepstep.transfer import Manifest, TensorSpec
+from keepstep.transfer.buffers import view
 from keepstep.transfer.checksum import checksum
+from keepstep.transfer.pinned import Buffer
 from keepstep.transfer.staging import outgoing
 
 if TYPE_CHECKING:
@@ -25,7 +28,7 @@ def manifest_of(
     tensors: Mapping[str, Tensor] | None = None,
     extra: Mapping[str, Any] | None = None,
     lineage: str | None = None,
-) -> tuple[Manifest, list[memoryview]]:
+) -> tuple[Manifest, list[Buffer]]:
     """This worker's state (or only `tensors` of it) with its values, and the memory of each tensor, in order.
 
     `extra`: more values. `lineage`: its digest, where it is not the machine's own.
@@ -58,5 +61,9 @@ def manifest_of(
 
 def sums_of(session: Session) -> dict[str, int]:
     """A checksum of every protected tensor, and one of the values: equal for equal state."""
-    sums = {name: checksum(outgoing(tensor, name)) for name, tensor in session.protected.tensors().items()}
+    tensors = session.protected.tensors()
+    sums = device_checksums(tensors)
+    for name, tensor in tensors.items():
+        if name not in sums:
+            sums[name] = checksum(view(tensor.cpu().resolve_conj().resolve_neg().contiguous(), name))
     return {**sums, "": zlib.crc32(values.to_comparable(session.protected.values()))}

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from keepstep.core.actions import Prepare
 from keepstep.core.events import StateReceived
 from keepstep.core.move_events import MoveReady
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import Lineage
 from keepstep.core.worker_events import CopyStarted, StateAdopted
 from keepstep.errors import KeepstepError, ProtectionError, WireError
@@ -24,7 +25,8 @@ from keepstep.trainer.adapters.gradients import fit_gradients
 from keepstep.trainer.lending import Keys
 from keepstep.trainer.offers import sums_of
 from keepstep.trainer.record_fetch import fetch_record
-from keepstep.trainer.state import COPY_TIMEOUT_S, copy_in_place, take_values
+from keepstep.trainer.state import copy_in_place, take_values
+from keepstep.trainer.timeouts import timeout_s
 from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, receive, tell_source
 from keepstep.transfer.staging import Landing
 from keepstep.wire.chunks import digests_of
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
     from keepstep.trainer.step import Step
 
 LOOK_S = 0.1  # how often a target that waits looks whether a generation has named it
-PROOF_TIMEOUT_S = 30.0
+LONG_COPY_S = 1.0  # a copy that fails after this long is not saved by the source's short wait
 COPIES_UNTIL_TOO_LARGE = 2
 
 
@@ -58,6 +60,7 @@ class Shadow:
         self._held: int | None = None  # the step whose state lies in this worker's tensors
         self._seen = -1  # the newest step that the source has offered
         self._failed_copies = 0
+        self._skipped = False  # no further pre-copy is tried from this source
         self._told: bool | None = None  # whether the last copy came in time, as the controller knows it
         self._address = ""
         self._bytes, self._seconds = 0, 0.0
@@ -86,6 +89,7 @@ class Shadow:
                 assert order is not None
                 self._address, self._source = order.address, order.source
                 self._told, self._held, self._failed_copies, self._seen = None, None, 0, -1
+                self._skipped = False
                 try:
                     return self._follow(step)
                 except PreparedAnewError:
@@ -129,6 +133,11 @@ class Shadow:
             return
         # The first offer may be of a step that is nearly over; those after it come as their step begins.
         fresh, self._seen, self._held = self._seen >= 0, manifest.step, None
+        content = values.from_bytes(manifest.values)
+        session.page.workload = Workload(**content["workload"])
+        if content["skip"]:
+            self._skip(content["skip"])
+            return
         session.tell(CopyStarted())
         began_s = time.monotonic()
         try:
@@ -136,11 +145,17 @@ class Shadow:
         except TransferError as error:
             self._look()
             self._failed_copies += fresh
-            if self._failed_copies >= COPIES_UNTIL_TOO_LARGE:
+            if fresh and time.monotonic() - began_s > LONG_COPY_S:
+                self._skip(f"it did not finish within one step ({error})")
+            elif self._failed_copies >= COPIES_UNTIL_TOO_LARGE:
                 session.say(f"a step is too short to copy its state in: {error}")
             return
         self._failed_copies, self._held = 0, manifest.step
         self._bytes, self._seconds = result.bytes, time.monotonic() - began_s
+
+    def _skip(self, reason: str) -> None:
+        self._skipped, self._failed_copies = True, COPIES_UNTIL_TOO_LARGE
+        self._session.say(f"skipping the pre-copy: {reason}")
 
     def _say_ready(self) -> None:
         """Also when the copy for the switch, for which the source waits a moment, went otherwise than the first."""
@@ -166,7 +181,7 @@ class Shadow:
             while session.plan is None and session.announced is None and session.prepare is self._order:
                 session.lock.wait(1.0)
         self._look()
-        if not known:
+        if not known and not self._skipped:
             self._held, self._failed_copies = None, 0  # the source waits a moment for a copy from here on
         return known
 
@@ -200,7 +215,7 @@ class Shadow:
                 key,
                 switch,
                 landing.views,
-                COPY_TIMEOUT_S,
+                timeout_s(session, "copy"),
                 session.copying,
                 tls=self._tls,
             )
@@ -253,7 +268,7 @@ class Shadow:
 
     def _proof(self) -> tuple[dict[str, int] | None, bytes]:
         """The source's checksums and its record, both taken after the update."""
-        until_s = time.monotonic() + PROOF_TIMEOUT_S
+        until_s = time.monotonic() + timeout_s(self._session, "proof")
         while time.monotonic() < until_s:
             manifest = self._manifest(Keys(self._session.worker).proof, LOOK_S)
             if manifest is not None:

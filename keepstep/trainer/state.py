@@ -1,36 +1,40 @@
 """A rank's state on its way: offered by its twins at a step's boundary, received by a replacement.
 
 Between the boundary and the next update parameters and optimizer state stand still, so a source
-serves from another thread while it computes. What only the dead rank knew comes from its record.
+serves from another thread while it computes. A source with GPU state waits instead (`device_transfer`).
+What only the dead rank knew comes from its record.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import ssl
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from keepstep.core.worker_events import CopyCompleted, CopyStarted, ReceiveState, ServeState
 from keepstep.errors import ProtectionError
-from keepstep.trainer import rng, values
+from keepstep.trainer import device_transfer, rng, values
 from keepstep.trainer.adapters.gradients import fit_gradients, gradients_of
 from keepstep.trainer.offers import manifest_of
 from keepstep.trainer.record import Recorder
 from keepstep.trainer.record_fetch import fetch_record
 from keepstep.trainer.recovery import Copied
 from keepstep.trainer.replicas.checker import ReplicaChecker
-from keepstep.transfer import Manifest, Received, StateServer, fetch_manifest, receive
+from keepstep.trainer.timeouts import timeout_s
+from keepstep.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
+from keepstep.transfer.pinned import Buffer
 from keepstep.transfer.staging import Landing
+from keepstep.wire.page import Phase
 from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
     from keepstep.trainer.loop import Loop
     from keepstep.trainer.session import Session
 
-OFFER_TIMEOUT_S = 120.0
-COPY_TIMEOUT_S = 3600.0
 MAX_SOURCES = 8  # enough for a majority and to fill the target's link
 
 
@@ -65,7 +69,11 @@ class StateExchange:
                 tls=tls,
                 on_chunk=session.faults.as_source,
             )
+        tensors = session.protected.tensors()
+        waits = any(tensor.is_cuda for tensor in tensors.values())
         try:
+            if waits:
+                session.store.set(f"waits/{session.worker}", b"1")
             session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
@@ -75,7 +83,7 @@ class StateExchange:
             session,
             cursor,
             closed_gates,
-            tensors=self._standing(),
+            tensors=self._standing(tensors, waits=waits),
             extra={"gradients": self._recorder.gradients.matter, "replica": checked},
             lineage=lineage.digest,
         )
@@ -83,18 +91,34 @@ class StateExchange:
         self.withdraw()
         self._server.offer(key, manifest, buffers)
         self._offered, self.offers, self._targets = key, True, action.targets
+        if waits:
+            self._serve_and_wait(manifest, buffers)
 
-    def _standing(self) -> dict[str, torch.Tensor]:
-        """The state's tensors; copies of those that this worker's next step may change while they are read."""
+    def _serve_and_wait(self, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
+        """Waiting delays nobody: the step cannot end before the targets have computed it too."""
+        session = self._session
+        phase = session.page.phase
+        session.page.enter(Phase.WAITING)
+        try:
+            device_transfer.serve(session, self._targets, manifest, buffers)
+        except (ProtectionError, TransferError, TimeoutError) as error:
+            session.groups.poison(f"sending state: {error}")
+        finally:
+            assert self._server is not None and self._offered is not None
+            self._server.withdraw(self._offered)
+            session.page.enter(phase)
+
+    def _standing(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
+        """The tensors to offer. Unless this worker `waits`, those that its next step may change are copied."""
         protected, recorder = self._session.protected, self._recorder
-        tensors = {
-            name: one for name, one in protected.tensors().items() if name not in self.replicas.excluded
-        }
+        tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
         buffers = tensors.keys() & protected.buffers().keys()
         moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
         if recorder.gradients.matter:
             moving |= gradients_of(protected.parameters())
-        return tensors | {name: tensor.to("cpu", copy=True) for name, tensor in moving.items()}
+        return tensors | {
+            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in moving.items()
+        }
 
     def withdraw(self) -> None:
         """The update is about to change everything: serve no longer."""
@@ -109,9 +133,10 @@ class StateExchange:
         try:
             for target in targets:
                 assert session.store is not None
-                session.store.get_within(f"copied/{target}", OFFER_TIMEOUT_S)
+                session.store.get_within(f"copied/{target}", timeout_s(session, "offer"))
         except (ProtectionError, TimeoutError) as error:
             session.say(f"worker {target} did not say that its copy is complete: {error}")
+            self.withdraw()  # the caller may now change the state
 
     def receive(self, action: ReceiveState, loop: Loop) -> Copied:
         """Take the state of the verdict's target. Raises what transfer and store raise."""
@@ -123,20 +148,20 @@ class StateExchange:
         key = f"{session.generation_number}/{lineage.digest}"
         token = session.identity.token
         own = session.protected.tensors()  # while the sources still describe theirs
-        sources = self.replicas.choose_sources(
-            store, action.sources[:MAX_SOURCES], lineage.step, OFFER_TIMEOUT_S
-        )
-        addresses = {
-            worker: store.get_within(f"serve/{worker}", OFFER_TIMEOUT_S).decode() for worker in sources
-        }
+        limit_s = timeout_s(session, "offer")
+        sources = self.replicas.choose_sources(store, action.sources[:MAX_SOURCES], lineage.step, limit_s)
+        addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
         if not addresses:
             raise ProtectionError("the verdict names no source")
         first = next(iter(addresses.values()))
         tls = None if self._tls is None else self._tls.client()
-        manifest = fetch_manifest(first, token, key, OFFER_TIMEOUT_S, tls=tls, cancelled=session.copying)
+        manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
         session.tell(CopyStarted())
         gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
-        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own, gradients)
+        nccl = device_transfer.uses_nccl(session)
+        waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
+        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own, gradients, waiting)
+        device_transfer.release_sources(session)
         bit_exact = self._become(manifest, lineage.digest, loop)
         session.tell(CopyCompleted())
         session.page.step = session.machine.step_count  # its death is one at this step, not at its first
@@ -175,10 +200,12 @@ def copy_in_place(
     tls: ssl.SSLContext | None,
     own: dict[str, torch.Tensor] | None = None,
     gradients: dict[str, torch.Tensor] | None = None,
+    device_sources: Sequence[int] | None = None,
 ) -> Received:
     """Copy a state's tensors over this worker's own. Raises what transfer raises, and UsageError.
 
     `own`: the protected tensors, where they are known already. `gradients`: where those go that the manifest names.
+    `device_sources`: in a recovery, the workers that can send over NCCL.
     """
     spec = {tensor.name: (tensor.dtype, tensor.shape) for tensor in manifest.tensors}
     gradients = gradients or {}
@@ -188,19 +215,23 @@ def copy_in_place(
     if missing:
         raise ProtectionError(f"this worker has no {missing[0]}: does the script build the same model?")
     landing = Landing(tensors[spec.name] for spec in manifest.tensors)
+    filled: set[int] = set()
+    if device_sources is not None:
+        filled = device_transfer.fetch(session, device_sources, manifest, landing.views)
     result = receive(
         sources,
         session.identity.token,
         key,
         manifest,
         landing.views,
-        COPY_TIMEOUT_S,
+        timeout_s(session, "copy"),
         session.copying,
         tls=tls,
         on_chunk=lambda: session.faults.at("transfer_target"),
+        skip=filled,
     )
     landing.land()
-    return result
+    return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
 def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:

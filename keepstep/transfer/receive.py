@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,6 +33,7 @@ from keepstep.transfer.link import (
     shut,
 )
 from keepstep.transfer.manifest import Manifest
+from keepstep.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.transfer.shares import Shares
 from keepstep.wire.address import parse_address
 from keepstep.wire.framing import recv_frame
@@ -115,7 +116,7 @@ def receive(
     token: str,
     key: str,
     manifest: Manifest,
-    buffers: Sequence[memoryview],
+    buffers: Sequence[Buffer],
     deadline_s: float,
     cancelled: threading.Event,
     *,
@@ -123,11 +124,12 @@ def receive(
     tls: ssl.SSLContext | None = None,
     on_chunk: Callable[[], None] = lambda: None,
     sockets_only: bool = False,
+    skip: Collection[int] = (),
 ) -> Received:
     """Fill `buffers` (one per tensor of the manifest, the target's own memory) from all sources at once.
 
     `on_chunk()` hears of each chunk that is in place, on threads of the copy's. `sockets_only`: read no memory of a
-    source on this machine, however near it is.
+    source on this machine, however near it is. `skip`: indices of buffers that are already filled.
 
     On return every byte is verified. Raises TransferError (which source failed, and why; the buffers then
     hold no state), TransferCancelledError as soon as `cancelled` is set, ValueError when the buffers do not
@@ -139,12 +141,11 @@ def receive(
     addresses = list(dict.fromkeys(sources))
     if not addresses:
         raise TransferError(f"no source for {key!r}")
-    shares = Shares(
-        plan_stripes([len(view) for view in views], list(numbers), CHUNK_BYTES), list(numbers), on_chunk
-    )
+    sizes = [0 if index in skip else view.nbytes for index, view in enumerate(views)]
+    shares = Shares(plan_stripes(sizes, list(numbers), CHUNK_BYTES), list(numbers), on_chunk)
     stop_at = begin + deadline_s
     question: dict[str, Any] = {"op": "stream", "key": key, "identity": manifest.identity()}
-    if not sockets_only:
+    if not sockets_only and all(isinstance(view, memoryview) for view in views):
         question["near"] = near.asking()
     streams = [
         _Stream(number, addresses[number], token, question, views, shares, stop_at, stall_s, tls)
@@ -189,7 +190,7 @@ class _Stream(threading.Thread):
         address: str,
         token: str,
         question: dict[str, Any],
-        views: Sequence[memoryview],
+        views: Sequence[Buffer],
         shares: Shares,
         stop_at: float,
         stall_s: float,
@@ -251,7 +252,9 @@ class _Stream(threading.Thread):
         count = 0
         while (stripe := self._shares.take(self._number, wait=not read)) is not None or read:
             if stripe is not None:
-                data = self._views[stripe.piece][stripe.offset : stripe.offset + stripe.length]
+                view = self._views[stripe.piece]
+                assert isinstance(view, memoryview)
+                data = view[stripe.offset : stripe.offset + stripe.length]
                 try:
                     near.read(pid, at[stripe.piece] + stripe.offset, data)
                 except OSError as error:
@@ -307,9 +310,14 @@ class _Stream(threading.Thread):
             raise WireError(text.decode(errors="replace"))
         if (piece, offset, length) != (stripe.piece, stripe.offset, stripe.length):
             raise WireError(f"announced piece {piece} from {offset}, {length} bytes, which nobody asked for")
-        data = self._views[piece][offset : offset + length]
+        view = self._views[piece]
+        data = (
+            view[offset : offset + length] if isinstance(view, memoryview) else memoryview(bytearray(length))
+        )
         read_into(sock, data)
         if checksum(data) == expected:
+            if isinstance(view, DeviceBuffer):
+                view.write(offset, data)
             self._shares.arrived(self._number, stripe)
         elif not self._shares.spoilt(self._number, stripe):
             raise WireError("several chunks came with a wrong checksum")
@@ -328,7 +336,7 @@ def _connect(address: str, token: str, timeout_s: float, tls: ssl.SSLContext | N
     return sock
 
 
-def _checked(buffers: Sequence[memoryview], manifest: Manifest) -> list[memoryview]:
+def _checked(buffers: Sequence[Buffer], manifest: Manifest) -> list[Buffer]:
     if len(buffers) != len(manifest.tensors):
         raise ValueError(f"{len(buffers)} buffers for the manifest's {len(manifest.tensors)} tensors")
     for buffer, spec in zip(buffers, manifest.tensors, strict=True):
@@ -336,7 +344,7 @@ def _checked(buffers: Sequence[memoryview], manifest: Manifest) -> list[memoryvi
             raise ValueError(f"{spec.name}: {buffer.nbytes} bytes here, {spec.bytes} bytes at the source")
         if buffer.readonly and buffer.nbytes:
             raise ValueError(f"{spec.name}: its buffer cannot be written")
-    return [buffer.cast("B") if buffer.nbytes else memoryview(b"") for buffer in buffers]
+    return [flat(buffer) for buffer in buffers]
 
 
 def _refusal(reply: dict[str, Any]) -> str:

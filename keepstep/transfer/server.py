@@ -20,6 +20,7 @@ from keepstep.transfer import near
 from keepstep.transfer.checksum import checksum
 from keepstep.transfer.link import (
     CHUNK,
+    CHUNK_BYTES,
     GREETING_BYTES,
     MAX_REFUSAL_BYTES,
     REFUSED_PIECE,
@@ -34,6 +35,7 @@ from keepstep.transfer.link import (
     shut,
 )
 from keepstep.transfer.manifest import Manifest
+from keepstep.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.wire.address import format_address
 from keepstep.wire.framing import MAX_FRAME_BYTES
 
@@ -49,7 +51,7 @@ _MAX_WAIT_S = 3600.0
 class _Offer:
     manifest: Manifest
     text: bytes
-    buffers: list[memoryview]
+    buffers: list[Buffer]
     users: set[socket.socket] = field(default_factory=set)
     sending: int = 0
     taken: bool = False
@@ -95,13 +97,13 @@ class StateServer:
         self.address = format_address(host, self._listener.getsockname()[1])
         threading.Thread(target=self._accept, name="keepstep-transfer", daemon=True).start()
 
-    def offer(self, key: str, manifest: Manifest, buffers: Sequence[memoryview]) -> None:
+    def offer(self, key: str, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
         """Serve these bytes under `key`, to those who wait for it too.
 
         Raises ValueError: the key is taken, the buffers do not fit the manifest, the manifest is too large.
         """
-        flat = [buffer.cast("B") if buffer.nbytes else memoryview(b"") for buffer in buffers]
-        if [buffer.nbytes for buffer in flat] != [spec.bytes for spec in manifest.tensors]:
+        pieces = [flat(buffer) for buffer in buffers]
+        if [buffer.nbytes for buffer in pieces] != [spec.bytes for spec in manifest.tensors]:
             raise ValueError("the buffers' sizes are not those of the manifest")
         text = manifest.to_json()
         if len(text) > MAX_FRAME_BYTES:
@@ -109,7 +111,7 @@ class StateServer:
         with self._changed:
             if key in self._offers:
                 raise ValueError(f"{key!r} is already offered; withdraw it first")
-            self._offers[key] = _Offer(manifest, text, flat)
+            self._offers[key] = _Offer(manifest, text, pieces)
             self._changed.notify_all()
 
     def taken(self, key: str) -> bool:
@@ -247,7 +249,9 @@ class StateServer:
         elif identity != offer.manifest.identity():
             ask(sock, {"refused": f"{key!r} holds another state here (step {offer.manifest.step})"})
         else:
-            self._stream(sock, offer, near.described(offer.buffers, question.get("near")))
+            on_host = [buffer for buffer in offer.buffers if isinstance(buffer, memoryview)]
+            reader = question.get("near") if len(on_host) == len(offer.buffers) else None
+            self._stream(sock, offer, near.described(on_host, reader))
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """The offer under `key`, once there is one of a step beyond `after`."""
@@ -299,7 +303,7 @@ class StateServer:
                         return
                     offer.sending += 1
                 try:
-                    data = offer.buffers[piece][offset : offset + length]
+                    data = _read(offer.buffers[piece], offset, length)
                     _send_chunk(sock, CHUNK.pack(piece, offset, length, checksum(data)), data)
                     chunks += 1
                     self._on_chunk(chunks)
@@ -311,6 +315,16 @@ class StateServer:
         finally:
             with self._changed:
                 offer.users.discard(sock)
+
+
+def _read(buffer: Buffer, offset: int, length: int) -> memoryview:
+    if not isinstance(buffer, DeviceBuffer):
+        return buffer[offset : offset + length]
+    if length > CHUNK_BYTES:
+        raise WireError(f"a request for {length} bytes of GPU memory exceeds {CHUNK_BYTES}")
+    data = memoryview(bytearray(length))  # a slow target must not hold a pinned buffer
+    buffer.read(offset, data)
+    return data
 
 
 def _read_greeting(sock: socket.socket) -> bytes:

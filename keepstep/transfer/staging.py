@@ -1,6 +1,6 @@
-"""Tensors whose memory no socket can reach (GPU, not contiguous): a copy on the way out, and on the way in.
+"""Turn tensors into transfer buffers.
 
-Only such tensors cost extra memory, each its own size; all others pass through `buffers.view`.
+Contiguous tensors are used in place. Any other tensor costs a contiguous copy on its own device.
 """
 
 from __future__ import annotations
@@ -10,27 +10,35 @@ from collections.abc import Iterable
 import torch
 
 from keepstep.transfer.buffers import is_viewable, memory_of, view
+from keepstep.transfer.pinned import Buffer, DeviceBuffer
 
 
-def outgoing(tensor: torch.Tensor, name: str = "tensor") -> memoryview:
-    """The tensor's bytes for a source: its own memory, or a contiguous CPU copy made now."""
+def outgoing(tensor: torch.Tensor, name: str = "tensor") -> Buffer:
+    """The tensor's bytes for a source: its own memory, or a contiguous copy made now."""
     if is_viewable(tensor):
         return memory_of(tensor)
+    if tensor.is_cuda:
+        return DeviceBuffer(tensor.detach().resolve_conj().resolve_neg().contiguous())
     return view(tensor.detach().to("cpu").resolve_conj().resolve_neg().contiguous(), name)
+
+
+def _is_dense_cuda(tensor: torch.Tensor) -> bool:
+    return tensor.is_cuda and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
 class Landing:
     """Where a target's bytes arrive: the tensors' own memory, or a staging copy until `land`."""
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
-        self.views: list[memoryview] = []
+        self.views: list[Buffer] = []
         self._staged: list[tuple[torch.Tensor, torch.Tensor]] = []
         for tensor in tensors:
-            if not is_viewable(tensor):
-                stage = torch.empty(tensor.shape, dtype=tensor.dtype)
+            if not is_viewable(tensor) and not _is_dense_cuda(tensor):
+                device = tensor.device if tensor.is_cuda else "cpu"
+                stage = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
                 self._staged.append((tensor.detach(), stage))
                 tensor = stage
-            self.views.append(memory_of(tensor))
+            self.views.append(DeviceBuffer(tensor) if tensor.is_cuda else memory_of(tensor))
 
     @property
     def staged_bytes(self) -> int:

@@ -67,6 +67,9 @@ class Welcome:
     advertise: str
     record_ack_s: float = 0.2
     replica_check_steps: int = 100
+    hang_timeout_s: float | None = None
+    timeouts: Mapping[str, float] = field(default_factory=dict)
+    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     mode: Literal["run", "observe"] = "run"
 
 
@@ -257,6 +260,8 @@ class JobSpec:
     `ranks_per_node`: as the job was asked for, wherever a rank is played later; 0: all on one node.
     `env`: set in each worker on top of the agent's own environment.
     `replica_check_steps`: all replicated state is compared within this many steps; 0 turns that off.
+    `timeouts`: seconds by name, replacing the defaults in `keepstep.core.timeouts`.
+    `state_transport`: how GPU state is copied between workers.
     `hang_timeout_s`: see `VitalsConfig`.
     `preload`: modules, separated by commas, that a node imports once; its workers are forked from there.
     `judged_above`: kind of a health reading -> the value beyond which the policy judges it, though its source calls it fine.
@@ -274,6 +279,8 @@ class JobSpec:
     orphan_timeout_s: float = 600.0
     record_ack_s: float = 0.2
     replica_check_steps: int = 100
+    timeouts: Mapping[str, float] = field(default_factory=dict)
+    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     hang_timeout_s: float | None = None
     fill_grace_s: float = 5.0
     tee: str = "0"

@@ -16,6 +16,7 @@ import zlib
 from dataclasses import dataclass
 from types import TracebackType
 
+from keepstep.core.timeouts import Workload
 from keepstep.errors import WireError
 
 DEFAULT_RECORD_BYTES, MOST_RECORD_BYTES = 4 << 20, 8 << 20  # it must fit, as base64, into one message
@@ -42,6 +43,7 @@ GATE_WORDS = (16, 17)
 _WORD_LOOP_EXIT = 23
 # Sums for people to look at: steps and their ns, gates and their ns, bytes of the last record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
+_WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
 # A ring: how long this rank itself computed in each of its newest steps, in ns; 0: not known yet.
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
@@ -262,6 +264,22 @@ class Page:
             gates_s=words[_WORD_GATES_NS] / 1e9,
             record_bytes=words[_WORD_RECORD_SIZE],
         )
+
+    @property
+    def workload(self) -> Workload:
+        """What timeouts scale with. An assigned step time applies until this worker has timed a step."""
+        words, sums = self._words, self.sums()
+        return Workload(
+            step_s=sums.steps_s / sums.steps if sums.steps else words[_WORD_INHERITED_STEP_NS] / 1e9,
+            state_bytes=words[_WORD_STATE_BYTES],
+            startup_s=words[_WORD_STARTUP_NS] / 1e9,
+        )
+
+    @workload.setter
+    def workload(self, value: Workload) -> None:
+        self._words[_WORD_INHERITED_STEP_NS] = int(value.step_s * 1e9)
+        self._words[_WORD_STATE_BYTES] = value.state_bytes
+        self._words[_WORD_STARTUP_NS] = int(value.startup_s * 1e9)
 
     def computed_ns(self, steps: int) -> list[int]:
         """Of the newest steps, 100 at most, how long each was computed here."""

@@ -1,4 +1,8 @@
-"""Digests of tensors over dtype, shape and bytes: to compare ranks and runs without their bytes."""
+"""Digests of tensors over dtype, shape and bytes: to compare ranks and runs without their bytes.
+
+CPU tensors are hashed whole. CUDA tensors are reduced to a checksum on the device, and only that is hashed, so
+digests are comparable only between tensors on the same kind of device.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ import torch
 from torch import Tensor
 
 from keepstep.trainer.adapters.tensors import local_part
+from keepstep.trainer.replicas.checksums import checksums, is_plain
 
 _DIGEST_BYTES = 16
 _CHUNK_BYTES = 64 << 20  # bounds the copy of a tensor that lies on a device or is not contiguous
@@ -17,8 +22,20 @@ _CHUNK_BYTES = 64 << 20  # bounds the copy of a tensor that lies on a device or 
 
 def digest(tensor: Tensor) -> str:
     """32 hex characters over dtype, local shape and the local part's bytes in logical order."""
-    part = local_part(tensor)
+    return digests({"": tensor})[""]
+
+
+def device_checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
+    """Checksums of the plain CUDA tensors among these, with one small copy to the host."""
+    on_device = {name: tensor for name, tensor in tensors.items() if tensor.is_cuda and is_plain(tensor)}
+    return checksums({name: tensor.resolve_conj().resolve_neg() for name, tensor in on_device.items()})
+
+
+def _digest(part: Tensor, checksum: int | None) -> str:
     hasher = hashlib.blake2b(f"{part.dtype} {tuple(part.shape)} ".encode(), digest_size=_DIGEST_BYTES)
+    if checksum is not None:
+        hasher.update(f"checksum {checksum}".encode())
+        return hasher.hexdigest()
     flat = part.reshape(-1) if part.is_contiguous() else part.contiguous().reshape(-1)
     for chunk in flat.split(max(1, _CHUNK_BYTES // max(1, flat.element_size()))) if flat.numel() else ():
         _add_bytes(hasher, chunk)
@@ -35,7 +52,9 @@ def _add_bytes(hasher: hashlib.blake2b, flat: Tensor) -> None:
 def digests(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     """`digest` of each tensor."""
     with torch.no_grad():
-        return {name: digest(tensor) for name, tensor in tensors.items()}
+        parts = {name: local_part(tensor) for name, tensor in tensors.items()}
+        sums = device_checksums(parts)
+        return {name: _digest(part, sums.get(name)) for name, part in parts.items()}
 
 
 def combined(digests_: Mapping[str, str]) -> str:

@@ -120,21 +120,21 @@ class Manifest:
 
     def trained_digest(self) -> str:
         """A digest of the trained parameters that replicas share, long tensors by their ends."""
-        sampled: dict[str, str] = {}
+        sampled: dict[str, Tensor] = {}
         for name, tensor in self._protected.parameters().items():
             if name not in self._protected.diverged.names:
-                sampled |= digests(_ends(name, in_memory_order(local_part(tensor))))
-        return combined(sampled)
+                sampled |= _ends(name, in_memory_order(local_part(tensor)))
+        return combined(digests(sampled))
 
     def digests(self) -> dict[str, str]:
         """A digest of each part that twins share, long tensors by their ends."""
         found = {}
         with torch.no_grad():
             for part, tensors in self._parts.items():
-                sampled: dict[str, str] = {}
+                sampled: dict[str, Tensor] = {}
                 for name, tensor in tensors.items():
-                    sampled |= digests(_ends(name, in_memory_order(local_part(tensor))))
-                found[part] = combined(sampled)
+                    sampled |= _ends(name, in_memory_order(local_part(tensor)))
+                found[part] = combined(digests(sampled))
         packed = self._packed_values()
         if packed:
             data = torch.frombuffer(bytearray(packed), dtype=torch.uint8)

@@ -1,0 +1,75 @@
+"""Default timeouts of recovery and migration, scaled by a job's step time, state size and start-up time."""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass
+
+MAX_TIMEOUT_S = 86_400.0
+SLOW_COPY_BYTES_PER_S = 100e6  # gigabit Ethernet
+_KEPT_INTERVALS = 8
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """Measurements of one rank, 0 if unknown. `startup_s` runs from process start to the second update."""
+
+    step_s: float = 0.0
+    state_bytes: int = 0
+    startup_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """A timeout that allows for a number of steps, state copies and worker start-ups."""
+
+    minimum_s: float
+    steps: float = 0.0
+    copies: float = 0.0
+    startups: float = 0.0
+
+    def timeout_s(self, workload: Workload) -> float:
+        scaled_s = (
+            self.steps * workload.step_s
+            + self.copies * workload.state_bytes / SLOW_COPY_BYTES_PER_S
+            + self.startups * workload.startup_s
+        )
+        return max(self.minimum_s, min(scaled_s, MAX_TIMEOUT_S))
+
+
+# By their names in --timeouts; docs/timeouts.md describes them.
+RULES = {
+    "members": Rule(600.0, steps=10, copies=1, startups=3),
+    "abort": Rule(60.0, steps=4),
+    "connect": Rule(15.0),
+    "communicator": Rule(120.0),
+    "vote": Rule(120.0, steps=10),
+    "offer": Rule(120.0, steps=10, copies=1),
+    "copy": Rule(3600.0, copies=10),
+    "proof": Rule(30.0, steps=4, copies=0.25),
+    "switch": Rule(60.0, steps=10, copies=1),
+    "setup": Rule(3600.0),
+}
+DRAIN = Rule(20.0, steps=15, copies=1, startups=1.5)
+
+
+@dataclass(slots=True)
+class StepTimer:
+    """The recent step time, from progress reports. It is a median, so that a recovery does not distort it."""
+
+    last: tuple[int, float] | None = None
+    intervals_s: tuple[float, ...] = ()
+
+    def observe(self, step: int, now_s: float) -> None:
+        if self.last is not None:
+            last_step, last_s = self.last
+            if step == last_step:
+                return
+            if step > last_step > 0:
+                interval_s = (now_s - last_s) / (step - last_step)
+                self.intervals_s = (*self.intervals_s, interval_s)[-_KEPT_INTERVALS:]
+        self.last = step, now_s
+
+    @property
+    def step_s(self) -> float:
+        return statistics.median_low(self.intervals_s or [0.0])

@@ -1,0 +1,172 @@
+"""GPU state moves over NCCL or through pinned buffers, with bounded host memory and bounded waits."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from keepstep.core.timeouts import Workload
+from keepstep.trainer import values
+from keepstep.trainer.adapters.fingerprint import digests
+from keepstep.trainer.adapters.protected import Protected
+from keepstep.trainer.device_transfer import chunk_checksum
+from keepstep.trainer.lending import Keys, Lender
+from keepstep.trainer.offers import sums_of
+from keepstep.transfer import TransferCancelledError, device_copy, fetch_manifest, receive
+from keepstep.transfer.device_copy import DeviceCopy
+from keepstep.transfer.nccl_link import NcclLink
+from keepstep.transfer.staging import Landing
+from tests.cuda.lane import TRAIN, Lane
+from tests.cuda.stub import control
+
+pytestmark = pytest.mark.timeout(300)
+
+DDP = "--parallel ddp --norm --steps 20"
+KILL = "rank=1,step=5,at=backward"
+
+
+def test_recovery_uses_nccl_and_survives_the_death_of_a_target(lane: Lane) -> None:
+    job = lane.assert_recovers(DDP, KILL, "rank=1,step=5,at=transfer_target")
+    assert "over NCCL" in job.worker_log()
+    assert "falling back" not in job.worker_log()
+
+
+def test_recovery_over_tcp(lane: Lane) -> None:
+    job = lane.assert_recovers(DDP, KILL, options=("--state-transport", "tcp"))
+    assert "over NCCL" not in job.worker_log()
+
+
+def _train() -> None:
+    import runpy
+
+    sys.argv = [TRAIN, *DDP.split(), *sys.argv[3:]]
+    runpy.run_path(TRAIN, run_name="__main__")
+
+
+def train_with_a_faulty_link() -> None:
+    intact = NcclLink.receive
+
+    def corrupt(self: NcclLink, data: torch.Tensor) -> None:
+        intact(self, data)
+        data[-1] ^= 1
+
+    NcclLink.receive = corrupt
+    _train()
+
+
+def test_two_targets_fall_back_to_tcp_after_corrupted_chunks(lane: Lane) -> None:
+    faults = ("rank=1,step=5,at=between", "rank=2,step=5,at=between")
+    job = lane.assert_recovers(train_with_a_faulty_link, *faults, ranks=3, spares=2)
+    assert job.worker_log().count("wrong checksum); falling back to TCP") >= 2
+
+
+def train_with_slow_staging() -> None:
+    from keepstep.core import precopy
+
+    precopy.STAGED_BYTES_PER_S = 1.0
+    _train()
+
+
+def test_migration_skips_a_precopy_that_cannot_fit(lane: Lane) -> None:
+    log = lane.assert_migrates(train_with_slow_staging, rank=1).worker_log()
+    assert log.count("skipping the pre-copy") == 1
+    assert "over NCCL" in log
+
+
+def test_host_memory_is_far_below_the_state_size(stub: Lane) -> None:
+    script = Path(__file__).parents[2] / "benchmarks" / "transfer_memory.py"
+    output = subprocess.check_output([sys.executable, script, "--state-mb", "512"], timeout=200)
+    sizes_mb = [size for roles in json.loads(output).values() for size in roles.values()]
+    assert len(sizes_mb) == 4 and max(sizes_mb) < 64
+
+
+def copy_with_faults() -> None:
+    rank, store = int(os.environ["RANK"]), dist.FileStore(os.environ["TEST_STORE"])
+    torch.cuda.set_device(rank)
+    torch.manual_seed(0)
+    control.configure(collective_ms=2, abort_waits=True)
+    device_copy.CHUNK_BYTES = 10_000
+    expected = [torch.randint(256, (size,), dtype=torch.uint8) for size in (3, 0, 25_001, 4996, 7)]
+    tensors = [(tensor * (rank == 0)).cuda() for tensor in expected]
+
+    def copy(key: str, **options: Any) -> str | None:
+        options = {"cancelled": threading.Event(), "timeout_s": 600.0, **options}
+        end = DeviceCopy(store, key, checksum=chunk_checksum, **options)
+        return end.receive(tensors) if rank else end.send(tensors)
+
+    assert "no progress" in copy(f"alone/{rank}", timeout_s=0.1)
+    cancelled = threading.Event()
+    threading.Timer(0.2, cancelled.set).start()
+    with pytest.raises(TransferCancelledError):
+        copy(f"cancelled in setup/{rank}", cancelled=cancelled)
+
+    # Only one end sees the error; the other is blocked in an operation.
+    assert "NCCL error" in copy("error", on_chunk=lambda: rank and control.inject_nccl_error())
+
+    with control.count() as counters:
+        assert copy("healthy") is None
+    assert counters.nccl_operations == 4 and counters.host_copy_bytes <= 4 * 16
+    assert all(torch.equal(tensor.cpu(), wanted) for tensor, wanted in zip(tensors, expected, strict=True))
+
+    cancelled.clear()
+    on_chunk = threading.Timer(0.2, cancelled.set).start if rank else lambda: os._exit(0)
+    with pytest.raises(TransferCancelledError):
+        copy("source dies", cancelled=cancelled, on_chunk=on_chunk)
+    torch.cuda.synchronize()  # no kernel is left waiting
+
+
+def test_nccl_copy_ends_on_timeout_cancellation_error_and_peer_death(stub: Lane) -> None:
+    stub.spawn(copy_with_faults, ranks=2)
+
+
+def lend_and_fingerprint() -> None:
+    model = torch.nn.Linear(1000, 1001, device="cuda")
+    model.register_buffer("strided", torch.rand(8, 6, device="cuda").bfloat16()[:, ::2])
+    protected, sent = Protected(), []
+    protected.add(model=model)
+    welcome = SimpleNamespace(advertise="127.0.0.1", state_transport="auto")
+    session = SimpleNamespace(
+        worker=0,
+        device_type="cuda",
+        protected=protected,
+        identity=SimpleNamespace(token="token"),
+        link=SimpleNamespace(welcome=welcome, send=sent.append),
+        page=SimpleNamespace(workload=Workload(step_s=30.0)),
+        machine=SimpleNamespace(planned=object(), step_count=3, lineage=SimpleNamespace(digest="")),
+    )
+    lender, tensors = Lender(session), protected.tensors()
+    lender.begin(1)
+    with control.count() as counters:
+        lender.lend(None, 0)
+    assert counters.host_copies == 0
+
+    control.configure(copy_ms=5)
+    address, key = sent[0].address, Keys(1).state
+    manifest = fetch_manifest(address, "token", key, 30.0)
+    assert not values.from_bytes(manifest.values)["skip"]
+    copies = {name: one.new_zeros(*one.shape, 2)[..., 0] for name, one in tensors.items()}
+    landing = Landing(copies.values())
+    receive([address], "token", key, manifest, landing.views, 30.0, threading.Event())
+    landing.land()
+    assert all(torch.equal(copies[name], tensor) for name, tensor in tensors.items())
+
+    with control.count() as counters:
+        proof, fingerprints = sums_of(session), digests(tensors)
+    assert counters.host_copies == 2 and counters.host_copy_bytes == 2 * 8 * len(tensors)
+    assert digests(copies) == fingerprints
+    model.weight.data.view(torch.int32)[500, 500] ^= 1
+    assert sums_of(session) != proof and digests(tensors) != fingerprints
+
+
+def test_lending_and_fingerprints_copy_no_state_to_the_host(stub: Lane) -> None:
+    stub.spawn(lend_and_fingerprint)
