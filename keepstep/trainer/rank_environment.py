@@ -100,7 +100,7 @@ class _PendingRank:
 _pending: _PendingRank | None = None
 
 
-class _GuardedEnviron(os._Environ):  # type: ignore[type-arg]
+class _GuardedEnviron(os._Environ):
     """Replaces the class of `os.environ`, so that `os.getenv` and existing references are covered too."""
 
     def __getitem__(self, name: str) -> str:
@@ -190,7 +190,7 @@ def recording_rank_reads() -> Iterator[set[str]]:
     """Collect the packages, other than torch, that look up a rank variable within the block."""
     packages: set[str] = set()
 
-    class Recording(os._Environ):  # type: ignore[type-arg]
+    class Recording(os._Environ):
         def __getitem__(self, name: str) -> str:
             if name in RANK_VARIABLES and (package := _package(_caller())) != "torch":
                 packages.add(package)
