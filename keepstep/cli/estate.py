@@ -15,7 +15,7 @@ from keepstep.agent.deputy import ENTRIES, ESTATE
 from keepstep.cli.policy_file import write_policy
 from keepstep.core.deputies import Council
 from keepstep.errors import UsageError, in_short
-from keepstep.wire.codec import as_json, from_json
+from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def read_estate(folder: Path) -> Estate:
     try:
         raw = json.loads((folder / ESTATE).read_text())
         kit = raw["kit"]
-        spec = from_json(kit["spec"])
+        spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
             raise ValueError("it describes no job")
         return Estate(
