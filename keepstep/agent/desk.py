@@ -113,6 +113,9 @@ class Desk:
                 record_ack_s=spec.record_ack_s,
                 mode=spec.mode,
                 replica_check_steps=spec.replica_check_steps,
+                hang_timeout_s=spec.hang_timeout_s,
+                timeouts=spec.timeouts,
+                state_transport=spec.state_transport,
             )
         )
         if worker.prepare is not None and worker.before_init:

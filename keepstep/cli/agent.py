@@ -32,7 +32,7 @@ def agent(
     shutdown_timeout: Annotated[_Text, _option("--shutdown-timeout", "Time between a forwarded signal and SIGKILL [30].", "SECONDS")] = None,
     signals_to_handle: Annotated[_Text, _option("--signals-to-handle", help="Signals that are forwarded to the ranks and stop this node, besides TERM, INT, HUP and QUIT [SIGUSR1,SIGUSR2].", metavar="LIST")] = None,
     numa_binding: Annotated[_Text, _option("--numa-binding", help="Bind workers to CPUs near their GPU: node, socket, exclusive or core-complex [none].", metavar="MODE")] = None,
-    drain_grace: Annotated[_Text, _option("--drain-grace", "How long the ranks may take to move away when this agent is told to end; 0: they die [20].", "SECONDS")] = None,
+    drain_grace: Annotated[_Text, _option("--drain-grace", "How long the ranks may take to move away when this agent is told to end; 0: they die [scaled, at least 20].", "SECONDS")] = None,
     drain_signal: Annotated[_Text, _option("--drain-signal", "The signal that tells it: TERM, INT, HUP, QUIT, USR1, USR2 [TERM].", "NAME")] = None,
     tls_cert: Annotated[_Text, _option("--tls-cert", "This node's certificate (PEM): connections use TLS.", "FILE")] = None,
     tls_key: Annotated[_Text, _option("--tls-key", "Its key.", "FILE")] = None,

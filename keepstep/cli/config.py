@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from keepstep.cli.addresses import Endpoint, parse_endpoint
 from keepstep.cli.quantities import duration_s
 from keepstep.core.devices import visible_devices
+from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.page import MOST_RECORD_BYTES
 
@@ -69,6 +70,21 @@ def duration(text: str) -> float:
         return seconds(str(duration_s(text, "")) if text.strip()[-1:].isalpha() else text)
     except (UsageError, ValueError):
         raise ValueError(f"must be a duration such as 90, 90s or 10min, not {text!r}") from None
+
+
+def timeouts(text: str) -> dict[str, float]:
+    """Seconds by name, from a list such as members=30min,vote=300."""
+    found: dict[str, float] = {}
+    for part in filter(None, (part.strip() for part in text.split(","))):
+        name, equals, value = (piece.strip() for piece in part.partition("="))
+        if not equals or name not in RULES:
+            raise ValueError(f"must be NAME=DURATION pairs with names from {', '.join(RULES)}, not {part!r}")
+        if name in found:
+            raise ValueError(f"names {name} twice")
+        found[name] = duration(value)
+        if not 0 < found[name] <= MAX_TIMEOUT_S:
+            raise ValueError(f"must be above 0 and at most {MAX_TIMEOUT_S:.0f} seconds, not {part!r}")
+    return found
 
 
 def one_of(*choices: str) -> Parse:
@@ -321,6 +337,8 @@ SETTINGS = (
     Setting("slurm-borrow", partition, None),
     Setting("slurm-partition", partition, ""),
     Setting("hang-timeout", duration, None),
+    Setting("timeouts", timeouts, {}),
+    Setting("state-transport", one_of("auto", "nccl", "tcp"), "auto"),
     Setting("replica-check-steps", whole(0, 1000), 100),
     Setting("max-restarts", whole(0), None, torchrun=True),
     Setting("log-dir", folder, None),
@@ -339,7 +357,7 @@ SETTINGS = (
     Setting("shutdown-timeout", seconds, None, torchrun=True, fallback="TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
     Setting("signals-to-handle", signal_names, DEFAULT_SIGNALS, torchrun=True),
     Setting("numa-binding", one_of("node", "socket", "exclusive", "core-complex"), None, torchrun=True),
-    Setting("drain-grace", seconds, 20.0),
+    Setting("drain-grace", seconds, None),
     Setting("drain-signal", signal_name, signal.SIGTERM),
     Setting("tee", streams, "0", torchrun=True),
     Setting("redirects", streams, "0", torchrun=True),

@@ -43,6 +43,8 @@ def controller(
     slurm_borrow: Annotated[_Text, _option("--slurm-borrow", help="Slurm partition whose jobs are sent back when a rank has nowhere to go [none].", metavar="NAME")] = None,
     slurm_partition: Annotated[_Text, _option("--slurm-partition", help="Slurm partition for agents on such machines [Slurm's own default].", metavar="NAME")] = None,
     hang_timeout: Annotated[_Text, _option("--hang-timeout", help="Replace a worker that is idle this long while other ranks wait for it; 0 disables [10min].", metavar="DURATION")] = None,
+    timeouts: Annotated[_Text, _option("--timeouts", help="Fixed timeouts for recovery and migration, such as members=30min,switch=300 [scaled with step time and state size].", metavar="LIST")] = None,
+    state_transport: Annotated[_Text, _option("--state-transport", help="How GPU state is copied: nccl, tcp, or auto (nccl unless TLS is on) [auto].", metavar="NAME")] = None,
     replica_check_steps: Annotated[_Text, _option("--replica-check-steps", help="Compare all replicated state between ranks within this many steps; 0 turns the periodic comparison off [100].", metavar="N")] = None,
     max_restarts: Annotated[_Text, _option("--max-restarts", help="Workers started for lack of a spare, at most [only crash loops are limited].", metavar="N")] = None,
     record_limit: Annotated[_Text, _option("--record-limit", help="Largest per-step record stored inline; larger per-rank state is stored in chunks [4MiB].", metavar="SIZE")] = None,

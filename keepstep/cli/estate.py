@@ -57,6 +57,8 @@ def kit_of(options: RunOptions, spec: JobSpec, port: int) -> dict[str, Any]:
         "max_restarts": options.max_restarts,
         "hang_timeout": options.hang_timeout_s,
         "replica_check_steps": options.replica_check_steps,
+        "timeouts": ",".join(f"{name}={value}" for name, value in options.timeouts.items()) or None,
+        "state_transport": options.state_transport,
         "signals_to_handle": ",".join(one.name for one in options.signals),
         "takeover_timeout": options.takeover_s,
         "record_limit": options.record_limit_bytes,

@@ -49,6 +49,7 @@ from keepstep.core.job import JobMachine
 from keepstep.core.job_config import JobConfig
 from keepstep.core.policy_outlook import judged_above
 from keepstep.core.replica_words import counted
+from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tokens import read_token
@@ -376,6 +377,8 @@ def _machine_config(options: RunOptions) -> JobConfig:
         spares=options.spares,
         job=options.job,
         spare_timeout_s=options.spare_timeout_s,
+        switch_timeout_s=options.timeouts.get("switch", RULES["switch"].minimum_s),
+        scale_switch_timeout="switch" not in options.timeouts,
         spare_check_s=options.spare_check_s,
         spare_memory_bytes=options.spare_memory_bytes,
         borrows=options.slurm_borrow is not None,
@@ -411,5 +414,7 @@ def _spec(options: RunOptions) -> JobSpec:
         env=options.env,
         hang_timeout_s=options.hang_timeout_s,
         replica_check_steps=options.replica_check_steps,
+        timeouts=options.timeouts,
+        state_transport=options.state_transport,
         judged_above=judged_above(options.policy),
     )

@@ -177,12 +177,13 @@ class _Node:
         node, agent = self._node, self._agent
         if again:
             self._terminal.say(f"{number.name} again: this node's workers end at once", "warning")
-        elif agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s > 0:
-            text = (
-                f"{number.name}: this node's ranks have {node.drain_grace_s:g} s to move away, then it leaves"
-            )
+        elif (
+            agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
+        ):
+            grace_s = node.drain_grace_s or agent.draining.default_grace_s()
+            text = f"{number.name}: this node's ranks have {grace_s:g} s to move away, then it leaves"
             self._terminal.say(f"{text} (once more: at once)", "warning")
-            agent.drain(number.name, node.drain_grace_s)
+            agent.drain(number.name, grace_s)
             return
         else:
             self._terminal.say(f"{number.name}: this node leaves the job (once more: at once)", "warning")

@@ -55,7 +55,7 @@ class NodeOptions:
     stop_grace_s: float
     join_timeout_s: float
     isolation_timeout_s: float
-    drain_grace_s: float
+    drain_grace_s: float | None  # None: scaled with the workload
     drain_signal: signal.Signals
     shown_slots: frozenset[int] | None = None
     metrics: MetricsAddress | None = None
@@ -112,6 +112,8 @@ class RunOptions:
     estate: Estate | None = None
     hang_timeout_s: float | None = None
     replica_check_steps: int = 100
+    timeouts: Mapping[str, float] = field(default_factory=dict)
+    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
     rank_inferred: bool = False  # --node-rank was not given
@@ -205,6 +207,8 @@ def choose(
         max_restarts=settings["max_restarts"],
         hang_timeout_s=settings["hang_timeout"],
         replica_check_steps=settings["replica_check_steps"],
+        timeouts=settings["timeouts"],
+        state_transport=settings["state_transport"],
         takeover_s=settings["takeover_timeout"],
         policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
         record_limit_bytes=settings["record_limit"],

@@ -32,6 +32,7 @@ class JobConfig:
     `probe_timeout_s`: how long another node may try to reach it (`probe_slack_s`: and answer).
 
     `switch_timeout_s`: how long a planned switch may wait for its step; then all enter it at once.
+    `scale_switch_timeout`: extend it for long steps and large state.
 
     `policy`: what is done about health signals. `borrows`: there is a lender of machines.
 
@@ -75,6 +76,7 @@ class JobConfig:
     probe_timeout_s: float = ASKING_S
     probe_slack_s: float = 0.2
     switch_timeout_s: float = 60.0
+    scale_switch_timeout: bool = True
     borrows: bool = False
     policy: Policy = field(default_factory=Policy)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
 from keepstep.core.actions import Lend, Prepare
 from keepstep.core.borrow import borrow
@@ -27,6 +28,7 @@ from keepstep.core.move_events import (
 from keepstep.core.move_facts import POLICY, Move, Stage
 from keepstep.core.placement import store_node, target_for
 from keepstep.core.protection import LOOP, SCRIPT, failed_check
+from keepstep.core.timeouts import RULES, Workload
 from keepstep.core.waiting import refill_later
 
 TRIES = 3  # targets that die while they are prepared, until the move is given up
@@ -225,7 +227,7 @@ def pursue_moves(state: JobState, now_s: float) -> None:
     book = state.moves
     if book.pending:
         if book.switch_until_s is not None and now_s >= book.switch_until_s:
-            enter_now(state, f"the switch was not made within {state.config.switch_timeout_s:.0f} s")
+            enter_now(state, f"the switch was not made within {book.switch_timeout_s:.0f} s")
         return
     if not state.setup_over or state.incident is not None:
         return
@@ -381,6 +383,14 @@ def _incomplete_units(state: JobState) -> set[str]:
     }
 
 
+def _switch_timeout_s(state: JobState) -> float:
+    config = state.config
+    if not config.scale_switch_timeout:
+        return config.switch_timeout_s
+    workload = Workload(step_s=state.moves.step_timer.step_s, state_bytes=state.replicas.largest_bytes())
+    return replace(RULES["switch"], minimum_s=config.switch_timeout_s).timeout_s(workload)
+
+
 def _switch(state: JobState, ready: Sequence[Move], now_s: float) -> None:
     """Write the planned generation down and announce it ahead."""
     newest = state.newest
@@ -397,5 +407,6 @@ def _switch(state: JobState, ready: Sequence[Move], now_s: float) -> None:
     for move in ready:
         move.stage = Stage.SWITCHING
     state.moves.pending = True
-    state.moves.switch_until_s = now_s + state.config.switch_timeout_s
+    state.moves.switch_timeout_s = _switch_timeout_s(state)
+    state.moves.switch_until_s = now_s + state.moves.switch_timeout_s
     state.append(generation, reason, now_s)

@@ -24,26 +24,27 @@ from keepstep.trainer.adapters.wrappers import with_built
 from keepstep.trainer.groups import Place
 from keepstep.trainer.journal import Journal
 from keepstep.trainer.rank_environment import exit_if_child_read_rank, set_rank_environment
+from keepstep.trainer.timeouts import timeout_s
 from keepstep.wire.messages import WHOLE, JournalKept
 from keepstep.wire.page import Phase
 
 if TYPE_CHECKING:
     from keepstep.trainer.session import Session
 
-JOURNAL_TIMEOUT_S = 3600.0  # a large model is loaded and compiled meanwhile
 FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each look may ask every agent of the job
 
 
 def fetch_journal(session: Session, rank: int, *, whole: bool = False) -> Journal:
     """The setup journal of `rank`; waits while its player is still setting up, or for its first steps (`whole`)."""
-    deadline_s, pause_s = time.monotonic() + JOURNAL_TIMEOUT_S, FIRST_POLL_S
+    limit_s = timeout_s(session, "setup")
+    deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
     while True:
         answer = session.link.fetch("journal", rank, lineage=WHOLE if whole else "")
         if answer.data is not None and ((journal := Journal.from_bytes(answer.data)).whole or not whole):
             journal.fetch_whole = functools.partial(fetch_journal, session, rank, whole=True)
             return journal
         if time.monotonic() > deadline_s:
-            session.leave(f"rank {rank} has not finished its setup in {JOURNAL_TIMEOUT_S:.0f} s")
+            session.leave(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LAST_POLL_S)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import subprocess
 import sys
 import threading
@@ -15,8 +16,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from keepstep.core import precopy
 from keepstep.core.timeouts import Workload
-from keepstep.trainer import values
+from keepstep.trainer import lending, values
 from keepstep.trainer.adapters.fingerprint import digests
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.device_transfer import chunk_checksum
@@ -41,14 +43,16 @@ def test_recovery_uses_nccl_and_survives_the_death_of_a_target(lane: Lane) -> No
     assert "falling back" not in job.worker_log()
 
 
+def test_recovery_survives_the_death_of_the_source(lane: Lane) -> None:
+    lane.assert_recovers(DDP, KILL, "rank=2,step=5,at=transfer_source", ranks=3)
+
+
 def test_recovery_over_tcp(lane: Lane) -> None:
     job = lane.assert_recovers(DDP, KILL, options=("--state-transport", "tcp"))
     assert "over NCCL" not in job.worker_log()
 
 
 def _train() -> None:
-    import runpy
-
     sys.argv = [TRAIN, *DDP.split(), *sys.argv[3:]]
     runpy.run_path(TRAIN, run_name="__main__")
 
@@ -71,8 +75,6 @@ def test_two_targets_fall_back_to_tcp_after_corrupted_chunks(lane: Lane) -> None
 
 
 def train_with_slow_staging() -> None:
-    from keepstep.core import precopy
-
     precopy.STAGED_BYTES_PER_S = 1.0
     _train()
 
@@ -81,6 +83,17 @@ def test_migration_skips_a_precopy_that_cannot_fit(lane: Lane) -> None:
     log = lane.assert_migrates(train_with_slow_staging, rank=1).worker_log()
     assert log.count("skipping the pre-copy") == 1
     assert "over NCCL" in log
+
+
+def train_with_time_for_a_precopy() -> None:
+    lending.PATIENCE_S = 10.0
+    _train()
+
+
+def test_migration_with_a_precopy_needs_no_full_transfer(lane: Lane) -> None:
+    job = lane.assert_migrates(train_with_time_for_a_precopy, rank=1)
+    [incident] = job.ledger("incident_closed")
+    assert 0 < incident["transfer_bytes"] < incident["evidence"]["moves"][0]["copied_bytes"], job.worker_log()
 
 
 def test_host_memory_is_far_below_the_state_size(stub: Lane) -> None:

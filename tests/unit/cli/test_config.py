@@ -33,6 +33,8 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "mode": "observe",
         "record-limit": "1MiB",
         "labels": "rack=r1",
+        "timeouts": "vote=5min",
+        "state-transport": "tcp",
         "spare-node": "yes",
         "open-metrics": "yes",
         "webhook": "https://example.org/hook",

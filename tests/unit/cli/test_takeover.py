@@ -41,6 +41,8 @@ def options_of(folder: Path) -> RunOptions:
         "max_restarts": "12",
         "hang_timeout": "14min",
         "replica_check_steps": "15",
+        "timeouts": "members=30min,switch=90",
+        "state_transport": "tcp",
         "signals_to_handle": "SIGALRM",
         "takeover_timeout": "13",
         "record_limit": "1MiB",

@@ -1,0 +1,100 @@
+"""Timeouts scale with the workload unless the user sets them, and a pre-copy is tried only if it can pay off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keepstep.agent.draining import Draining
+from keepstep.cli.config import resolve
+from keepstep.core.actions import Announce
+from keepstep.core.events import Progressed
+from keepstep.core.precopy import reason_to_skip
+from keepstep.core.timeouts import RULES, StepTimer, Workload
+from keepstep.errors import UsageError
+from keepstep.trainer import timeouts
+from keepstep.wire.page import Page
+from tests.unit.core.jobs import of, training
+from tests.unit.core.test_moves import prepare, ready
+
+GB = 10**9
+LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0)
+
+
+@pytest.fixture
+def session(tmp_path: Path) -> Iterator[Any]:
+    with Page.create(str(tmp_path / "page"), 0) as page:
+        yield SimpleNamespace(page=page, link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})))
+
+
+@pytest.mark.parametrize("name", ["members", "vote", "offer", "copy", "proof"])
+def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
+    assert timeouts.timeout_s(session, name) == RULES[name].minimum_s
+    session.page.count_step(30 * 10**9, 0)
+    timeouts.measure(session, 40 * GB, started_now=True)
+    assert session.page.workload.startup_s > 0
+    assert timeouts.timeout_s(session, name) > RULES[name].minimum_s
+    session.link.welcome.timeouts[name] = 7.0
+    assert timeouts.timeout_s(session, name) == 7.0
+
+
+def test_replacement_extends_its_wait_by_the_survivors_measurements(session: Any) -> None:
+    keys: dict[str, str] = {}
+    waits_s = []
+
+    def gather(prefix: str, count: int, limit_s: float) -> None:
+        waits_s.append(limit_s)
+        timeouts.publish(SimpleNamespace(page=SimpleNamespace(workload=LARGE)), store)
+        raise TimeoutError
+
+    store = SimpleNamespace(gather=gather, set=keys.__setitem__, get=keys.get, check=lambda _: bool(keys))
+    with pytest.raises(TimeoutError):
+        timeouts.gather_members(session, store, 3)
+    assert waits_s == [600, pytest.approx(1780, abs=60)]
+    assert session.page.workload == LARGE
+
+
+def test_drain_grace_scales(session: Any) -> None:
+    draining = Draining(SimpleNamespace(living=lambda: [session]), None, print, print)
+    assert draining.default_grace_s() == 20
+    session.page.workload = LARGE
+    assert draining.default_grace_s() == 1390
+
+
+@pytest.mark.parametrize(("scale", "limit_s"), [(True, 300), (False, 60)])
+def test_switch_timeout_follows_the_step_time(scale: bool, limit_s: float) -> None:
+    job = training(spares=1, scale_switch_timeout=scale)
+    for step in range(10, 15):
+        job.let_time_pass(30.0)
+        job.tell(Progressed(worker=0, generation=0, step=step, published=step))
+    ready(job, prepare(job, 1))
+    assert not of(Announce, job.let_time_pass(limit_s - 5))
+    assert of(Announce, job.let_time_pass(10))
+
+
+def test_step_timer_ignores_a_stall_and_a_restart() -> None:
+    timer = StepTimer()
+    for step, now_s in [(0, 0), (1, 300), (3, 304), (3, 305), (4, 306), (5, 900), (0, 950), (1, 1300)]:
+        timer.observe(step, now_s)
+    assert timer.step_s == 2
+
+
+def test_timeouts_setting(tmp_path: Path) -> None:
+    settings = resolve({"timeouts": "members=1h, vote=90"}, {}, tmp_path)
+    assert settings["timeouts"] == {"members": 3600, "vote": 90}
+    for text in ("90", "votes=1", "vote=", "vote=0", "vote=nan", "vote=25h", "vote=1,vote=2"):
+        with pytest.raises(UsageError, match="--timeouts"):
+            resolve({"timeouts": text}, {}, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("gradient_gb", "step_s", "nccl", "skips"),
+    [(1, 2, False, True), (13, 30, False, False), (13, 30, True, True), (1, 30, True, False)],
+)
+def test_precopy_decision(gradient_gb: int, step_s: float, nccl: bool, skips: bool) -> None:
+    reason = reason_to_skip(state_bytes=40 * GB, gradient_bytes=gradient_gb * GB, window_s=step_s, nccl=nccl)
+    assert bool(reason) == skips
