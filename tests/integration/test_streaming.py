@@ -75,12 +75,13 @@ def test_warm_spares_recover_three_failures(kind: str, references: Path, tmp_pat
 
 
 @pytest.mark.parametrize("kind", FAULTS)
-def test_hot_spares_change_rank_in_failure_and_migration(kind: str, references: Path, tmp_path: Path) -> None:
-    arguments = (STREAMING, kind, "--symmetric")
+def test_job_survives_failure_and_migration(kind: str, references: Path, tmp_path: Path) -> None:
+    readiness = "hot" if kind == "torchdata" else "warm"  # Accelerate reads RANK from the environment
+    arguments = (STREAMING, kind, "--symmetric") if readiness == "hot" else (STREAMING, kind)
     with moving(tmp_path, arguments, ranks=2, faults=("rank=0,step=9,at=forward",)) as job:
-        job.ready("hot")
+        job.ready(readiness)
         job.permit.write_text("12")
-        job.ready("hot", held=12)
+        job.ready(readiness, held=12)
         code, output = ask_while_training(job.run_dir, job.permit, 12, "migrate", "--rank", "0")
         assert code == 0, output
         job.free()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import keepstep
 from keepstep.trainer import rng, values
+from keepstep.trainer.adapters.samplers import set_sampler_rank, sharding_samplers
 from keepstep.trainer.loaders.base import DataCursor
 from keepstep.trainer.loaders.factory import make_cursor
 
@@ -81,4 +83,8 @@ if __name__ == "__main__":
         expected = [observe(batch) for _ in range(2) for batch in prepared]
         found = resumed_run(case, len(expected) // 2)
         assert found == expected, (case, found, expected)
+    prepared, other = prepare("map"), 1 - run.rank
+    set_sampler_rank(sharding_samplers(gc.get_objects()), run.rank, other, 2)
+    assert prepared.batch_sampler.process_index == accelerator.process_index == other
+    assert accelerator.is_main_process == (other == 0)
     print("all cases match")

@@ -1,10 +1,11 @@
-"""Two epochs with Accelerate's gradient accumulation over one of several data sources. Reports every sample id."""
+"""Two epochs with gradient accumulation over one of several data sources. Reports every sample id."""
 
 from __future__ import annotations
 
 import argparse
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -49,11 +50,15 @@ parser.add_argument("--break-at", type=int)
 arguments = parser.parse_args()
 
 run = keepstep.init(symmetric=arguments.symmetric)
-accumulation = 3 if arguments.kind in ("dispatcher", "shard") else 4
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=accumulation)
 torch.manual_seed(run.rank)
 net = nn.Sequential(nn.Embedding(SAMPLES, 8), nn.Dropout(0.2), nn.Linear(8, 1))
-model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
+optimizer = torch.optim.AdamW(net.parameters())
+uses_accelerate = arguments.kind in ("dispatcher", "shard")
+if uses_accelerate:
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3)
+    model, optimizer = accelerator.prepare(net, optimizer)
+else:
+    model = nn.parallel.DistributedDataParallel(net)
 loader = make_loader(arguments.kind)
 run.protect(model=model, optimizer=optimizer)
 
@@ -62,13 +67,14 @@ for step in run.steps(loader, epochs=2):
         pause(arguments.permit, step.number)
     if step.number == arguments.break_at:
         break
-    with step as batch, accelerator.accumulate(model):
+    with step as batch, accelerator.accumulate(model) if uses_accelerate else nullcontext():
         loss = model(batch["id"]).square().mean()
-        accelerator.backward(loss)
+        loss.backward()
         # The collective interrupts the survivors in the micro-batch of the failure, not only in the last one.
-        mean = accelerator.reduce(loss.detach(), "mean")
+        torch.distributed.all_reduce(loss.detach())
         ids = {f"id_{step.micro}_{row}": sample for row, sample in enumerate(batch["id"].tolist())}
-        run.report(loss=mean.item(), is_main=int(accelerator.is_main_process), **ids)
-        optimizer.step()
-        optimizer.zero_grad()
+        run.report(loss=loss.item(), **ids)
+        if uses_accelerate or step.micro == 3:
+            optimizer.step()
+            optimizer.zero_grad()
 run.finish(lambda: print("finished"))
