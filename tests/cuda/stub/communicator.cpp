@@ -11,6 +11,7 @@
 #include <random>
 #include <set>
 #include <thread>
+#include <utility>
 
 Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations;
 
@@ -52,7 +53,7 @@ void execute(const Operation& operation, int64_t latency_ms) try {
 }
 
 // The operations of a group progress concurrently, after earlier work on any of their streams or communicators.
-void launch_group() {
+void enqueue(const std::vector<Operation>& group) {
   std::lock_guard lock(mutex);
   Tasks earlier, started;
   for (auto& operation : group) {
@@ -65,7 +66,32 @@ void launch_group() {
     append(operation.stream, started);
     merge(operation.comm->tasks, started);
   }
-  group.clear();
+}
+
+// A nonblocking call may return ncclInProgress before its kernels are in their streams. The first one does so here.
+ncclResult_t launch_group() {
+  auto operations = std::exchange(group, {});
+  std::set<ncclComm_t> deferring;
+  for (auto& operation : operations)
+    if (std::exchange(operation.comm->defers_launch, false)) deferring.insert(operation.comm);
+  if (deferring.empty()) {
+    enqueue(operations);
+    return ncclSuccess;
+  }
+  auto change_state = [deferring](ncclResult_t from, ncclResult_t to) {
+    for (auto comm : deferring) {
+      ncclResult_t expected = from;
+      comm->state.compare_exchange_strong(expected, to);
+    }
+  };
+  change_state(ncclSuccess, ncclInProgress);
+  std::thread([=, device = current_device()] {
+    cudaSetDevice(device);
+    std::this_thread::sleep_for(std::chrono::milliseconds(5));
+    enqueue(operations);
+    change_state(ncclInProgress, ncclSuccess);
+  }).detach();
+  return ncclInProgress;
 }
 
 void drain(ncclComm_t comm) {
@@ -127,8 +153,7 @@ ncclResult_t stub::launch(ncclComm_t comm, cudaStream_t stream, std::function<vo
   TRY(comm->state.load());
   stub_nccl_operations++;
   group.push_back({comm, stream, body});
-  if (!group_depth) launch_group();
-  return ncclSuccess;
+  return group_depth ? ncclSuccess : launch_group();
 }
 
 extern "C" {
@@ -159,6 +184,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* handle, int size, ncclUniqueId i
   comm->prefix = fs::path(directory) / id.internal;
   comm->size = size;
   comm->rank = rank;
+  comm->defers_launch = config && config->blocking == 0;
   {
     std::lock_guard lock(mutex);
     communicators.push_back(comm);
@@ -216,8 +242,7 @@ ncclResult_t ncclGroupStart() {
 
 ncclResult_t ncclGroupEnd() {
   if (!group_depth) return ncclInvalidUsage;
-  if (!--group_depth) launch_group();
-  return ncclSuccess;
+  return --group_depth ? ncclSuccess : launch_group();
 }
 
 }  // extern "C"

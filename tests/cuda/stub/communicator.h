@@ -12,6 +12,7 @@ struct ncclComm {
   std::string prefix;  // of all its files
   int size = 0;
   int rank = 0;
+  bool defers_launch = false;  // true for a nonblocking communicator until its first operation
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> aborted{false};
   stub::Tasks tasks;

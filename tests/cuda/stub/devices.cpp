@@ -16,6 +16,7 @@ namespace stub {
 namespace {
 
 constexpr size_t kMemoryBytes = 80ul << 30;
+std::atomic<bool> initialized;
 thread_local int device = 0;
 thread_local cudaError_t last_error = cudaSuccess;
 
@@ -44,6 +45,7 @@ struct Driver {
   std::vector<int> visible;
 
   Driver() {
+    initialized = true;
     if (const char* list = getenv("CUDA_VISIBLE_DEVICES")) {
       std::istringstream names(list);
       for (std::string name; getline(names, name, ',') && find_device(name) >= 0;)
@@ -152,6 +154,18 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
   if (!*function) *function = reinterpret_cast<void*>(unsupported_driver_call);
   if (result) *result = cudaDriverEntryPointSuccess;
   return cudaSuccess;
+}
+
+CUresult cuInit(unsigned) {
+  if (driver().pid != getpid()) return CUDA_ERROR_NOT_INITIALIZED;
+  return driver().visible.empty() ? CUDA_ERROR_NO_DEVICE : CUDA_SUCCESS;
+}
+
+// Unlike the runtime API, the driver API does not initialize itself.
+CUresult cuDeviceGetCount(int* count) {
+  if (!initialized || cuInit(0)) return CUDA_ERROR_NOT_INITIALIZED;
+  *count = driver().visible.size();
+  return CUDA_SUCCESS;
 }
 
 CUresult cuDevicePrimaryCtxGetState(CUdevice index, unsigned* flags, int* active) {
