@@ -6,7 +6,7 @@ Exit code 1 when something failed; a warning costs nothing but attention.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from keepstep.cli.doctor_checks import Check
 
 LIMIT_S = 18.0
+GPU_STATE_MB = 1000
 _STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
 
 _Text = str | None
@@ -33,29 +34,59 @@ def doctor(
     port: Annotated[list[int] | None, typer.Option("--port", min=1, max=65_535, metavar="PORT", help="A port that has to be free; can be repeated [29400, as a warning].", show_default=False)] = None,
     log_dir: Annotated[Path, typer.Option("--log-dir", metavar="DIR", help="Where run directories will lie.")] = Path("keepstep-runs"),
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Run a kill, hang and migration test on all visible GPUs instead.", show_default=False)] = False,
+    state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu [{GPU_STATE_MB}].", show_default=False)] = None,
 ) -> None:  # fmt: skip
     """Check this machine (and, with --join, the network between the nodes) before a job needs it."""
     import time
 
     from keepstep.cli.doctor_torch import TorchLook
+    from keepstep.errors import UsageError
 
+    if gpu:
+        if join or run or ranks or port:
+            raise UsageError(
+                "--gpu tests this machine's visible GPUs: omit --join, --run, --ranks and --port"
+            )
+        raise typer.Exit(_test_gpus(log_dir, state_mb or GPU_STATE_MB, as_json))
+    if state_mb is not None:
+        raise UsageError("--state-mb requires --gpu")
     started_s = time.monotonic()
     controller = _controller(
         {"join": join, "token_file": token_file, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca},
         run,
     )
     look = TorchLook()
-    found: list[Check] = []
     try:
-        for check in _all(look, controller, slots, ranks or slots, port, log_dir, started_s + LIMIT_S):
-            found.append(check)
-            if not as_json:
-                _show(check)
+        checks = _all(look, controller, slots, ranks or slots, port, log_dir, started_s + LIMIT_S)
+        raise typer.Exit(_report(checks, as_json))
     finally:
         look.close()
+
+
+def _test_gpus(log_dir: Path, state_mb: int, as_json: bool) -> int:
+    from contextlib import closing
+
+    from keepstep.cli.doctor_gpu.runs import checks
+    from keepstep.cli.jobs import stoppable
+
+    def progress(text: str) -> None:
+        typer.echo(f"{'...':<8}{text}", err=True)
+
+    with stoppable(), closing(checks(log_dir, state_mb, progress)) as results:
+        return _report(results, as_json)
+
+
+def _report(checks: Iterable[Check], as_json: bool) -> int:
+    """Print the checks and return the exit code."""
+    found = []
+    for check in checks:
+        found.append(check)
+        if not as_json:
+            _show(check)
     if as_json:
         _print_json(found)
-    raise typer.Exit(any(check.outcome == "failed" for check in found))
+    return int(any(check.outcome == "failed" for check in found))
 
 
 def _all(
@@ -119,4 +150,7 @@ def _print_json(found: list[Check]) -> None:
         {"name": c.name, "outcome": c.outcome, "found": c.found, "cure": c.cure if c.outcome != "ok" else ""}
         for c in found
     ]
-    typer.echo(json.dumps({"ok": all(c.outcome != "failed" for c in found), "checks": rows}, indent=2))
+    report = {"ok": all(c.outcome != "failed" for c in found), "checks": rows}
+    if figures := {name: value for check in found for name, value in check.figures.items()}:
+        report["figures"] = figures
+    typer.echo(json.dumps(report, indent=2))

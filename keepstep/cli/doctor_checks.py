@@ -20,8 +20,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -51,6 +51,7 @@ class Check:
     outcome: Outcome
     found: str
     cure: str = ""
+    figures: Mapping[str, float] = field(default_factory=dict, hash=False)  # measurements, for --json
 
 
 def versions() -> Iterator[Check]:
