@@ -36,10 +36,10 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=1000)
     parser.add_argument("--every", type=int, default=100)
     args = parser.parse_args()
-    run = keepstep.init()
+    run = keepstep.init(backend="auto")
 
     # A replacement starts later and may find a newer file. Keepstep tells it the result that the first workers had.
-    agreed = torch.tensor(newest(args.folder))
+    agreed = torch.tensor(newest(args.folder), device=run.device)
     dist.all_reduce(agreed, dist.ReduceOp.MIN)
     begun = int(agreed)
 

@@ -11,7 +11,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 import keepstep
 
-run = keepstep.init()  # in place of dist.init_process_group; spares wait here
+run = keepstep.init(backend="auto")  # in place of dist.init_process_group; spares wait here
 
 torch.manual_seed(0)
 labels = torch.arange(6400) % 10

@@ -133,7 +133,7 @@ def arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = arguments()
-    run = keepstep.init(symmetric=args.symmetric)
+    run = keepstep.init(backend="auto", symmetric=args.symmetric)
 
     torch.manual_seed(args.seed)  # the same weights on every rank ...
     model = parallelize(GPT().to(run.device), args.parallel, run.world_size, run.device)

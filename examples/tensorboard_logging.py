@@ -58,7 +58,7 @@ def main() -> None:
     parser.add_argument("--symmetric", action="store_true", help="spares build the model ahead (hot)")
     args = parser.parse_args()
 
-    run = keepstep.init(symmetric=args.symmetric)
+    run = keepstep.init(backend="auto", symmetric=args.symmetric)
     torch.manual_seed(0)
     labels = torch.arange(64 * args.steps) % 10
     images = torch.randn(10, 64)[labels] + 1.5 * torch.randn(len(labels), 64)

@@ -170,7 +170,8 @@ def launch(script: Path, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJ
         ranks=RANKS,
         spares=spares,
         run_dir=run_dir,
-        environment={"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": PRELOAD},
+        # On the CPU, so that the demo works with any number of GPUs.
+        environment={"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": PRELOAD, "CUDA_VISIBLE_DEVICES": ""},
     )
 
 
