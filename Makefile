@@ -9,7 +9,7 @@ CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control peers
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control peers replica_check cuda_path
 
 # Debian and Ubuntu keep a part of Python's own venv in a package. Whoever may install it is not asked to.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -20,7 +20,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Set in many containers; hundreds of processes would each compile all of Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv demo test retest test-wheel test-cuda test-torch check format soak fuzz bench clean
+.PHONY: help venv venv-cuda demo test retest test-wheel test-cuda test-torch check format soak fuzz bench clean
 
 help:
 	@echo "make venv    the environment in $(VENV), from pinned versions"
@@ -60,8 +60,10 @@ retest: venv
 test-wheel: venv
 	$(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
 
-test-cuda:
+venv-cuda:
 	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS)
+
+test-cuda: venv-cuda
 	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5
 
 test-torch:
@@ -90,7 +92,7 @@ fuzz: venv
 bench: venv
 	@mkdir -p build
 	@failed=; for name in $(BENCHMARKS); do \
-	  $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
+	  CUDA_VENV="$(CUDA_VENV)" $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "failed or over budget:$$failed" >&2; exit 1; fi
 

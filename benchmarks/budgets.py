@@ -55,6 +55,10 @@ BUDGETS = (
     # transfer.py
     Budget("fraction_of_tcp", least=0.6),
     Budget("extra_memory_fraction", most=0.1),
+    # cuda_path.py
+    Budget("host_waits_per_step", most=0.0),
+    Budget("host_copies_per_step", most=2.0),
+    Budget("transfer_host_mb", most=256.0),
     # control.py
     Budget("decision_p99_s", most=0.25),
     Budget("cpu_share", most=0.5),
@@ -74,6 +78,7 @@ PROMISED = {
     ),
     "overhead": ("ratio_0p8m", "ratio_16m"),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
+    "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
     "peers": (
         *("keepstep_s", "torchft_s", "torchrun_s"),
