@@ -39,8 +39,8 @@ class ForkServer:
                 start_new_session=True,
             )
 
-    async def ready(self) -> None:
-        """Until everything is imported. Raises UsageError, with the module, when something cannot be."""
+    async def ready(self) -> str | None:
+        """Wait for the imports, and return the reason if they made forking unsafe. Raises UsageError if one fails."""
         self._ours.setblocking(False)
         try:
             answer = self._read(
@@ -53,6 +53,7 @@ class ForkServer:
         if "error" in answer:
             raise UsageError(f"--preload: cannot import {answer['error']}")
         self._ours.settimeout(FORK_TIMEOUT_S)
+        return answer.get("unsafe")
 
     def fork(
         self,
@@ -101,7 +102,8 @@ class ForkServer:
 class Forks:
     """What has to wait until this node's workers can be forked, and then by whom they are."""
 
-    def __init__(self) -> None:
+    def __init__(self, say: Callable[[str, str], None] | None = None) -> None:
+        self._say = say or (lambda text, level: None)
         self._server: ForkServer | None = None
         self._loading: asyncio.Task[None] | None = None
         self._trouble: UsageError | None = None
@@ -144,6 +146,13 @@ class Forks:
 
     async def _load(self, server: ForkServer) -> None:
         try:
-            await server.ready()
+            if reason := await server.ready():
+                self._server = None
+                self._say(
+                    f"--preload is ignored: {reason}, so forked workers could not use a GPU. "
+                    "Remove that module from --preload.",
+                    "warning",
+                )
+                await asyncio.to_thread(server.close)  # releasing a CUDA context can take seconds
         except UsageError as error:
             self._trouble = error

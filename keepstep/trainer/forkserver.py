@@ -180,18 +180,32 @@ def _script_frames(trace: TracebackType | None) -> TracebackType | None:
     return trace
 
 
+def _cuda_is_initialized() -> bool:
+    """Whether anything, PyTorch or not, has initialized the driver, which makes CUDA unusable after a fork."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # fails before cuInit
+
+
 def main(agent: socket.socket, modules: str) -> None:
     """Import, say so, serve; in the child, be the worker."""
     from keepstep.trainer.spare_start import wait_for_rank  # which imports this module
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
     gc.disable()  # a million objects are made, none of them garbage
+    # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
         for name in (*modules.split(","), *OWN):
             try:
                 importlib.import_module(name)
             except Exception as error:
                 agent.send(json.dumps({"error": f"{name}: {type(error).__name__}: {error}"}).encode())
+                return
+            if _cuda_is_initialized():
+                agent.send(json.dumps({"unsafe": f"importing {name} initializes CUDA"}).encode())
                 return
     gc.freeze()  # the collector of a worker leaves the shared pages alone
     gc.enable()

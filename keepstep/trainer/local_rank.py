@@ -11,8 +11,9 @@ from pathlib import Path
 from keepstep.core.devices import visible_devices
 
 DEV = Path("/dev")
-# AMD, Habana, TPU and Trainium devices, which CUDA_VISIBLE_DEVICES is not known to reorder.
-OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*")
+# AMD, Habana, TPU and Trainium devices, which CUDA_VISIBLE_DEVICES is not known to reorder, and
+# GPUs under WSL, which have no /dev/nvidiaN to count.
+OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*", "dxg")
 
 
 def cuda_devices() -> tuple[str, ...]:

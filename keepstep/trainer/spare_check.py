@@ -45,12 +45,20 @@ def look(device: torch.device) -> Finding:
     """Compute what is known, and see what memory is left. Never raises."""
     started_s = time.monotonic()
     try:
-        trouble = _multiply(device)
-        free_bytes = _free_bytes(device)
+        trouble = _missing_gpu(device) or _multiply(device)
+        free_bytes = 0 if trouble else _free_bytes(device)
     except Exception as error:  # whatever a broken device raises is the finding
         first = (str(error).splitlines() or [""])[0]
         trouble, free_bytes = f"{type(error).__name__}: {first[:300]}", 0
     return Finding(trouble, free_bytes, time.monotonic() - started_s)
+
+
+def _missing_gpu(device: torch.device) -> str:
+    if device.type == "cuda" and 0 < (visible := torch.cuda.device_count()) <= (device.index or 0):
+        return (
+            f"{device} does not exist (visible GPUs: {visible}); each rank and each spare needs its own GPU"
+        )
+    return ""
 
 
 def _multiply(device: torch.device) -> str:
