@@ -15,8 +15,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from keepstep.cli.addresses import Endpoint, parse_endpoint
+from keepstep.cli.gpu_count import visible_gpus
 from keepstep.cli.quantities import duration_s
-from keepstep.core.devices import visible_devices
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.page import MOST_RECORD_BYTES
@@ -155,12 +155,10 @@ def record_size(text: str) -> int:
 def ranks_per_node(text: str) -> int:
     """torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
     if text in ("cpu", "gpu", "auto"):
-        gpus = len([name for name in os.listdir("/dev") if name.removeprefix("nvidia").isdecimal()])
-        if (visible := visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))) is not None:
-            gpus = min(gpus, len(visible))
+        gpus = 0 if text == "cpu" else visible_gpus()
         if text == "gpu" and not gpus:
             raise ValueError("is gpu, but this machine shows no NVIDIA GPU")
-        return gpus if gpus and text != "cpu" else len(os.sched_getaffinity(0))
+        return gpus or len(os.sched_getaffinity(0))
     try:
         return int(whole(1, MAX_RANKS)(text))
     except ValueError as error:

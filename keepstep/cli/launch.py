@@ -24,7 +24,7 @@ from keepstep.agent import limits
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.agent.ticks import tick
-from keepstep.cli import numa, takeover
+from keepstep.cli import gpu_count, numa, takeover
 from keepstep.cli.addresses import is_wildcard
 from keepstep.cli.again import command_again
 from keepstep.cli.beside import advertised, refuse_taken_ports
@@ -260,6 +260,7 @@ class _Job:
         """The embedded agent; however it ends, the controller hears of it."""
         reason = "the agent has ended"
         name = node.name or "node0"
+        gpu_count.warn_of_shortage(node.slots, self.terminal.say)
         try:
             self._own = Agent(
                 AgentConfig(

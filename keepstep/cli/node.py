@@ -14,7 +14,7 @@ from pathlib import Path
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
-from keepstep.cli import numa
+from keepstep.cli import gpu_count, numa
 from keepstep.cli.addresses import Endpoint, node_name, own_address
 from keepstep.cli.config import STOP_SIGNALS
 from keepstep.cli.console import Terminal
@@ -83,6 +83,7 @@ class _Node:
         assert node.trust.token is not None
         host = ControllerHost(node.trust, say)
         host.adopt(run_dir, name)
+        gpu_count.warn_of_shortage(node.slots, say)
         self._agent = Agent(
             AgentConfig(
                 controller_url=url.replace("http", "ws", 1) + "/agent",
