@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator
@@ -16,7 +17,7 @@ from keepstep.core.events import WorkerParked
 from keepstep.core.types import Generation
 from keepstep.core.worker_events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
-from keepstep.trainer import devices, niceness, output, plain
+from keepstep.trainer import devices, nccl, niceness, output, plain
 from keepstep.trainer.adapters.loader_workers import keep_belongings
 from keepstep.trainer.adapters.pipelines import begin_every_step_clean
 from keepstep.trainer.adapters.wrappers import note_new_ones
@@ -36,6 +37,7 @@ from keepstep.trainer.recovery import connect_group, meet, open_fabric
 from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.step import Step
+from keepstep.trainer.timeouts import timeout_s
 from keepstep.trainer.torch_pieces import supports_hot_spares
 from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.trainer.unnamed import notice_schedulers
@@ -104,9 +106,8 @@ def _init_protected(
     session.ends = Ends(session)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
-        from keepstep.trainer.nccl import ENVIRONMENT
-
-        for notice in devices.apply_nccl_settings(ENVIRONMENT):
+        setup_s = math.ceil(timeout_s(session, "communicator"))
+        for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
             session.say(notice)
     session.page.enter(Phase.PARKED)
     session.spare_check.before_parking()

@@ -11,10 +11,12 @@ import re
 
 HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV, errno.ESTALE})
 HARDWARE_TEXT = re.compile(
-    r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|uncorrectable ECC|device-side assert", re.I
+    r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|uncorrectable ECC|device-side assert|a kernel is stuck", re.I
 )
 # An assertion inside a kernel is the script's index error, and running out of memory its batch size.
 SCRIPT_TEXT = re.compile(r"device-side assert|out of memory", re.I)
+# What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
+AFTER_ABORT_TEXT = re.compile(r"device-side assert|illegal memory access|launch failure|peer", re.I)
 PEER_TEXT = re.compile(
     r"gloo.*(Connection closed by peer|Connection reset|Broken pipe|Read error|Write error|Socket closed|Timed out)",
     re.I | re.S,

@@ -5,8 +5,7 @@ that was queued before it is done: between one event ahead of a wait and one beh
 do. All events lie on the one stream that the script computes on. So a collective beside which it computes on costs nothing,
 whatever stream it runs on itself, and the events are passed in their order. Nobody waits for them: they are read steps later.
 
-It relies on the host standing still until a collective is over that the script waits for (`keepstep.trainer.nccl`): by
-then FSDP2's streams, which wait for each other without a word to us, have nothing left to wait for.
+The stream waits for a collective either directly, or through an event of another stream, as with FSDP2. Both count.
 """
 
 from __future__ import annotations
@@ -72,6 +71,12 @@ class DeviceWaits(Waits):
 
         return noted
 
+    def on_stream(self, wait: Callable[[], None], stream: Any = None) -> None:
+        """Call `wait`, and note it if it blocks the compute stream. `stream` defaults to the current one."""
+        if self._stream is not None and self._stream == (stream or self._device.current_stream()):
+            wait = self.around(wait)
+        wait()
+
     @property
     def handed_ns(self) -> int:
         """Whether C++ has a bucket behind which no wait was seen yet: 1 or 0. Setting it marks the newest one."""
@@ -132,5 +137,10 @@ def install(session: Session, gate: Gate, device: Any = torch.cuda) -> None:
     waits = DeviceWaits(device, lambda: session.generation_number)
     session.groups.waits = waits
     gate._reduce = waits.around(gate._reduce)  # type: ignore[method-assign]
+    if device is torch.cuda:
+        wait_event = device.Stream.wait_event
+        device.Stream.wait_event = lambda stream, event: waits.on_stream(
+            lambda: wait_event(stream, event), stream
+        )
     for group in session.groups:
         group.wait_for = waits.around(group.wait_for)  # type: ignore[method-assign]

@@ -12,7 +12,12 @@ CUDA_BACKEND = "cpu:gloo,cuda:nccl"
 
 # With any other value, NCCL's watchdog aborts communicators or exits a surviving rank on its own.
 _REQUIRED_SETTINGS = frozenset(
-    {"TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_ENABLE_MONITORING", "TORCH_NCCL_RETHROW_CUDA_ERRORS"}
+    {
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+        "TORCH_NCCL_BLOCKING_WAIT",
+        "TORCH_NCCL_ENABLE_MONITORING",
+        "TORCH_NCCL_RETHROW_CUDA_ERRORS",
+    }
 )
 
 
@@ -38,6 +43,17 @@ def select_cuda_device(backend: str | None) -> None:
         device = local_cuda_device()
         if device.index < torch.cuda.device_count():
             torch.cuda.set_device(device)
+
+
+def other_gpu_warning(tensors: Mapping[str, torch.Tensor]) -> str | None:
+    """Return a warning if one of `tensors` is on a GPU other than the current one."""
+    for name, tensor in tensors.items():
+        if tensor.is_cuda and tensor.device.index != (current := torch.cuda.current_device()):
+            return (
+                f"{name} is on {tensor.device}, but this worker's GPU is cuda:{current}. Random state on other GPUs "
+                "is not restored after a failure: place the model on run.device"
+            )
+    return None
 
 
 def apply_nccl_settings(settings: Mapping[str, str]) -> list[str]:

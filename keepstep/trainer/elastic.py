@@ -8,12 +8,14 @@ all answer at once without communicating. It knows nothing of votes or state: th
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import hashlib
 import threading
+import time
 from collections.abc import Callable
-from types import SimpleNamespace
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -21,7 +23,8 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.errors import StepInterrupted, UsageError
-from keepstep.trainer import blame, solo
+from keepstep.trainer import blame, c10d_compat, solo
+from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.far_gate import GATE_TAG, FarGate
 from keepstep.trainer.groups import Groups, Place
 from keepstep.trainer.journal import Journal, Told, let_the_speaker_hear, outputs_of, with_aliased_outputs
@@ -29,6 +32,7 @@ from keepstep.trainer.leaving import leave_lost_step
 from keepstep.trainer.paired import paired
 from keepstep.trainer.work import (
     BackgroundWork,
+    BatchWork,
     DoneWork,
     ForgottenError,
     GuardedWork,
@@ -82,6 +86,9 @@ class ElasticGroup(dist.ProcessGroup):
         self.inner: dist.ProcessGroup | None = None
         self.far_gate: FarGate | None = None  # of the inner group, where ranks are on several nodes
         self.ring: GroupRing | None = None
+        self.backend_options: Any = None  # the script's `pg_options`
+        self.waiting = False  # the main thread is blocked on one of its operations
+        self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
 
     @property
     def key(self) -> str:
@@ -103,15 +110,19 @@ class ElasticGroup(dist.ProcessGroup):
             label = group_label(self.ranks, self.ordinal)
             self.ring.begin(generation, self.key, label, self.size(), self.getRank())
         self.inner, self.far_gate = inner, None
+        self._batches.clear()
 
     def wait_for(self, work: Any) -> None:
         """Wait for an operation of the inner group. Raises RuntimeError when it failed or never ends."""
+        self.waiting = threading.get_ident() == _MAIN
         try:
             wait_until_over(work, self.registry.fabric)
         except ForgottenError:
             # The inner group's destructor would wait for it: it stays until the process ends.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))
             raise
+        finally:
+            self.waiting = False
 
     # ---- what torch asks of a group -------------------------------------------------------------
 
@@ -148,10 +159,32 @@ class ElasticGroup(dist.ProcessGroup):
         return self.collective("barrier", arguments, options)
 
     def _get_backend(self, device: torch.device) -> Any:
-        """PyTorch 2.14 asks for the backend's capabilities before it batches sends and receives."""
-        if device.type != "cpu":
-            return super()._get_backend(device)
-        return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
+        return c10d_compat.BackendView(device)
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
+        work = self.barrier(dist.BarrierOptions())
+        if timeout is not None:
+            limit_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+            deadline_s = time.monotonic() + limit_s
+            while not (work.is_completed() or self.registry.poisoned):
+                if time.monotonic() > deadline_s:
+                    raise RuntimeError(f"monitored_barrier: not all ranks arrived within {limit_s:g} s")
+                time.sleep(0.005)
+        work.wait()
+
+    def start_batch(self, count: int | None = None) -> None:
+        """Hold back this thread's next `count` operations, or all up to `_end_coalescing`, to launch them together."""
+        self._batches[threading.get_ident()] = ([], count)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        self.start_batch()
+
+    def _end_coalescing(self, device: torch.device | None = None) -> BatchWork:
+        calls, _ = self._batches.pop(threading.get_ident())
+        with self.inner.batch() if isinstance(self.inner, NcclGroup) else contextlib.nullcontext():
+            works = [self.collective(*call) for call in calls]
+        return BatchWork(works)
 
     def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Any:
         """PyTorch 2.14's gather into one tensor, as a gather into its slices."""
@@ -163,6 +196,10 @@ class ElasticGroup(dist.ProcessGroup):
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Hand `name` to the inner group, or answer it alone; never raises for a lost peer in a step."""
+        if self._batches and (batch := self._batches.get(threading.get_ident())):
+            calls, count = batch
+            calls.append((name, arguments, options))
+            return self._end_coalescing() if len(calls) == count else None
         registry = self.registry
         if (
             threading.get_ident() != _MAIN
@@ -183,7 +220,7 @@ class ElasticGroup(dist.ProcessGroup):
         told = None if journal is None else journal.begin(self.key, name, outputs_of(name, arguments))
         operation = Operation(work, self, name, arguments, place, told=told)
         registry.track(operation)
-        return GuardedWork(operation, registry.waits)
+        return GuardedWork(operation, registry.waits, result_of(arguments))
 
     def _admit(self, name: str) -> bool:
         """Whether a collective may run although it is in no step or aside. Raises UsageError."""
@@ -207,7 +244,7 @@ class ElasticGroup(dist.ProcessGroup):
             raise UsageError(IN_A_LOADER.format(name=name))
         if self.inner is None:
             raise ConnectionError(VOID.format(name=name))
-        return BackgroundWork(self._begin(name, arguments, options), self, name)
+        return BackgroundWork(self._begin(name, arguments, options), self, name, result_of(arguments))
 
     def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """The inner group's work, which can be waited for with a limit."""
@@ -280,7 +317,8 @@ class ElasticGroup(dist.ProcessGroup):
             raise StepInterrupted(
                 f"{MAX_SWALLOWED} collectives in one poisoned step: it waits for a reduced flag"
             )
-        solo.answer(name, self.size(), self.getRank(), arguments)
+        if arguments:  # released once a stream has waited for the result
+            solo.answer(name, self.size(), self.getRank(), arguments)
 
     def noted_failure(self, place: int) -> None:
         """The collective with this place in the ring has failed."""
@@ -337,7 +375,7 @@ for _name in solo.ANSWERS:
 def register(registry: Groups, *, devices: list[str]) -> None:
     """Make torch build elastic groups for the backend name "keepstep"."""
 
-    def create(options: Any, _backend_options: Any = None) -> ElasticGroup:
+    def create(options: Any, backend_options: Any = None) -> ElasticGroup:
         group = ElasticGroup(
             registry,
             options.group_id,
@@ -345,11 +383,13 @@ def register(registry: Groups, *, devices: list[str]) -> None:
             options.group_rank,
             options.group_size,
         )
+        group.backend_options = backend_options
         registry.add(group)
         return group
 
     dist.Backend.register_backend(BACKEND_NAME, create, extended_api=True, devices=devices)
     _make_every_group_elastic()
+    c10d_compat.install(ElasticGroup)
 
     def replayed() -> Journal | None:
         return registry.journal if registry.solo and registry.place is Place.SETUP else None

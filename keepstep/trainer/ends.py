@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 from types import TracebackType
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, NoReturn, TextIO
 
 from keepstep.core.events import ScriptFailed, UsageRefused, WorkerFinished
 from keepstep.core.observing import UNWOUND_EXIT_CODE
@@ -20,6 +20,7 @@ from keepstep.trainer.error_origin import is_internal
 from keepstep.trainer.error_origin import script_location as own_line
 from keepstep.trainer.exit_status import leave_status
 from keepstep.trainer.groups import Place
+from keepstep.trainer.nccl import NcclFabric
 from keepstep.trainer.session import Released
 from keepstep.wire.signals import STACKS_SIGNAL
 
@@ -111,11 +112,24 @@ class Ends:
                 else "user code outside a step choked on a poisoned step"
             )
             session.leave(reason, status=EXIT_UNWOUND)
+        self._report(error, hardware=hardware, internal=internal)
+
+    def device_failed(self, error: Exception) -> NoReturn:
+        """Exit from any thread, because this process can no longer use its GPU."""
+        session = self._session
+        reason = "the GPU is unusable: " + str(error).partition("\n")[0]
+        if session.groups.poisoned and blame.AFTER_ABORT_TEXT.search(reason):
+            session.leave(f"{reason} (after a failed collective)", status=EXIT_UNWOUND)
+        self._report(error, hardware=blame.is_hardware(error), internal=False)
+        session.leave(reason, status=1)
+
+    def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
+        session = self._session
         session.link.deliver(
             ScriptFailed(
                 worker=session.worker,
-                summary=f"{kind.__name__}: {error}"[:1000],
-                traceback="".join(traceback.format_exception(kind, error, trace))[-60_000:],
+                summary=f"{type(error).__name__}: {error}"[:1000],
+                traceback="".join(traceback.format_exception(error))[-60_000:],
                 hardware=hardware,
                 internal=internal,
                 step=session.page.step,
@@ -164,5 +178,8 @@ class Ends:
             fabric = session.fabric
         if fabric is not None:
             fabric.cut()
+            fabric.wait_aborted()
         session.groups.drain()
         session.groups.detach()
+        if isinstance(fabric, NcclFabric):
+            fabric.groups.clear()

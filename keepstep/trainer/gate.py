@@ -18,6 +18,7 @@ from keepstep.trainer.far_gate import FarGate
 from keepstep.trainer.groups import Place
 from keepstep.trainer.later_updates import refuse_later_backward
 from keepstep.trainer.leaving import mark_backward
+from keepstep.trainer.nccl import NcclFabric
 from keepstep.trainer.recovery import Outcome
 from keepstep.trainer.scalers import Scalers
 from keepstep.trainer.step_hooks import BarrierHook
@@ -132,6 +133,8 @@ class Gate:
 
     def _pass(self, closed_gates: int) -> None:
         session, loop = self._session, self._loop
+        if isinstance(session.fabric, NcclFabric) and not session.groups.poisoned:
+            self._wait_for_device(session.fabric)
         if session.groups.finish_outstanding():
             loop.before_gate(closed_gates)
             if session.lender.active:
@@ -159,6 +162,16 @@ class Gate:
             session.page.enter(Phase.UPDATE)
             return
         loop.interrupt(outcome)
+
+    def _wait_for_device(self, fabric: NcclFabric) -> None:
+        """The step's one host wait. A rank whose GPU work failed or was aborted must not enter the barrier."""
+        groups = self._session.groups
+        try:
+            groups.waits.on_stream(lambda: fabric.synchronize(one.work for one in groups.outstanding))
+        except RuntimeError as error:
+            groups.poison(str(error).partition("\n")[0][:200])
+            if groups.observing:
+                raise
 
     def _reduce(self, pending: int) -> int | None:
         """The all-reduce: the largest contribution. None when it failed (the failure was told)."""

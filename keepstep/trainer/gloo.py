@@ -122,8 +122,13 @@ class GlooFabric:
         """Learn the peers' listeners: connections towards them are ours as well."""
         self._peers |= {(host, port) for host, port in endpoints}
 
-    def connect(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float) -> dist.ProcessGroup:
-        """A connected inner group. Raises RuntimeError (gloo's) when a peer does not come in time."""
+    def connect(
+        self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
+    ) -> dist.ProcessGroup:
+        """A connected inner group. Raises RuntimeError (gloo's) when a peer does not come in time.
+
+        `requested` is the script's `pg_options`, which only NCCL uses.
+        """
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
         options._timeout = timedelta(seconds=connect_timeout_s)
@@ -156,6 +161,12 @@ class GlooFabric:
                 threading.Thread(target=self._see_the_end, name="keepstep-cut", daemon=True).start()
             self.is_cut = True
             return len(self._held) - before
+
+    def wait_aborted(self) -> None:
+        """After `cut`, wait until no device runs work of this generation."""
+
+    def release(self) -> None:
+        """Free what the fabric holds of its groups, after they were detached."""
 
     def _hung_up(self, host: str) -> bool:
         return self.is_cut or self.is_left or self.on_hangup(host)

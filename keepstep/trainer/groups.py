@@ -94,6 +94,15 @@ class Groups:
         """Whether the user's thread is in a block before its gate, and what it computes there is void."""
         return self.poisoned and not self.solo and self.place is Place.STEP
 
+    @property
+    def in_step(self) -> bool:
+        """Whether a commit barrier will check what is computed now."""
+        return self.place is Place.STEP
+
+    @property
+    def in_aside(self) -> bool:
+        return self.place is Place.ASIDE
+
     def settle(
         self, *, place: Place | None = None, solo: bool | None = None, poisoned: bool | None = None
     ) -> None:

@@ -1,77 +1,42 @@
-"""Inner NCCL groups, with the same face as `keepstep.trainer.gloo`. UNTESTED: no GPU was at hand.
+"""The NCCL communicators of one generation: creating, checking and aborting them.
 
-docs/gpu.md says what this rests on: abort() frees spinning kernels, so collectives on the
-GPU end with rubbish; a blocking initialisation cannot be aborted, hence nonblocking. Tensors on the
-CPU go through a gloo group made beside it. The gate must know how every collective ended, so each one
-hands back its work, and whoever waits for it waits on the host.
+An abort releases NCCL's kernels with invalid data in their outputs, and PyTorch then reports success. The fabric is
+therefore marked as cut before any abort, and only work that was seen complete before that mark has succeeded.
 """
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
-from datetime import timedelta
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from keepstep.trainer.cuda.group import NcclGroup
+from keepstep.trainer.cuda.work import DeviceWork
 from keepstep.trainer.gloo import BACKEND, OPERATION_TIMEOUT, GlooFabric
 
-# Without these the NCCL watchdog ends the process of a survivor (set before the first group is made).
+# Must be set before the first group is created.
 ENVIRONMENT = {
+    # PyTorch's watchdog must record errors, but neither abort communicators nor exit a surviving rank.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_BLOCKING_WAIT": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
+    # After an error the watchdog sleeps four times this long, and the group's destructor joins it.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
+    # Connecting inside a later collective would apply the setup timeout to a rank that is merely late.
+    "NCCL_RUNTIME_CONNECT": "0",
     "NCCL_NVLS_ENABLE": "0",
 }
+SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 POLL_S = 0.0001
-
-
-class PatientWork:
-    """A collective on the GPU. NCCL's own wait with a limit aborts the communicator when it is reached; this one only raises."""
-
-    def __init__(self, work: Any) -> None:
-        self._work = work
-        self.is_completed, self.get_future = work.is_completed, work.get_future
-
-    def wait(self, timeout: timedelta | None = None) -> None:
-        """Return when the GPU is through with it. Raises RuntimeError: it failed, or `timeout` has passed."""
-        until_s = float("inf") if timeout is None else time.monotonic() + timeout.total_seconds()
-        while not self._work.is_completed():
-            if time.monotonic() > until_s:
-                raise RuntimeError(f"not over within {timeout}")
-            time.sleep(POLL_S)
-        self._work.wait()  # raises what went wrong; the current stream may use the result
-
-
-class AccountableGroup:
-    """An inner group as it is, but that synchronous collectives on the GPU hand back their work as well.
-
-    Without `asyncOp` NCCL gives none: nobody would learn whether the gradients were reduced.
-    """
-
-    def __init__(self, group: dist.ProcessGroup) -> None:
-        self._group = group
-
-    def __getattr__(self, name: str) -> Any:
-        operation = getattr(self._group, name)
-
-        def collective(*arguments: Any, **options: Any) -> Any:
-            for given in (*arguments[-1:], *options.values()):
-                if hasattr(given, "asyncOp"):
-                    given.asyncOp = True
-            work = operation(*arguments, **options)
-            return work if _is_on_cpu(arguments) else PatientWork(work)
-
-        return collective
-
-
-def _is_on_cpu(arguments: tuple[Any, ...]) -> bool:
-    first = arguments[0] if arguments else None
-    while isinstance(first, list) and first:
-        first = first[0]
-    return isinstance(first, torch.Tensor) and first.device.type == "cpu"
+# An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
+ABORT_DELAY_S = 0.05
 
 
 class NcclFabric(GlooFabric):
@@ -79,23 +44,131 @@ class NcclFabric(GlooFabric):
 
     def __init__(self, hostname: str, device: torch.device) -> None:
         super().__init__(hostname)
-        self._cuda = device
-        self._backends: list[Any] = []
+        self.device = device
+        self.stream: Any = None  # the training stream, once a commit barrier has shown it
+        self.groups: list[NcclGroup] = []
+        self.failure = ""  # the first error of any communicator
+        self.aborting = threading.Event()
+        self.monitor: threading.Thread | None = None  # carries out the abort
+        self.on_device_error: Callable[[Exception], None] = lambda error: None
+        self._aborted_flag: torch.Tensor | None = None
 
-    def connect(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float) -> Any:
-        """An inner group with both backends; NCCL's connects at its first collective."""
+    def connect(
+        self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
+    ) -> Any:
+        """Return an inner group with both backends. NCCL's communicators are created on first use."""
         group = super().connect(store, rank, size, connect_timeout_s)
         options = dist.ProcessGroupNCCL.Options()
+        if isinstance(requested, dist.ProcessGroupNCCL.Options):
+            options.is_high_priority_stream = requested.is_high_priority_stream
+            options.config = requested.config
         options._timeout = OPERATION_TIMEOUT
-        options.config.blocking = 0
+        options.config.blocking = 0  # blocking setup has no timeout
         backend = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
-        group._register_backend(self._cuda, BACKEND.NCCL, backend)
-        self._backends.append(backend)
-        return AccountableGroup(group)
+        group._register_backend(self.device, BACKEND.NCCL, backend)
+        self.groups.append(NcclGroup(self, group, backend, dist.PrefixStore("first-use", store)))
+        return self.groups[-1]
+
+    # ---- errors ---------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise RuntimeError if results of this generation can no longer be trusted."""
+        if self.failure or self.aborting.is_set():
+            raise RuntimeError(self.failure or "the communicator was aborted")
+
+    def fail(self, error: Exception) -> None:
+        """Record an error. Does not return if this worker's own device has failed."""
+        self.check_device()
+        self.failure = self.failure or str(error) or type(error).__name__
+
+    def check_device(self) -> None:
+        """Call `on_device_error` if the CUDA context has a persistent error."""
+        try:
+            torch.cuda.default_stream(self.device).query()
+        except RuntimeError as error:
+            self.on_device_error(error)
+
+    def collect_errors(self) -> None:
+        """Record what PyTorch's watchdog has found. Makes no CUDA call."""
+        if not self.failure and any(group.backend.get_error().name != "SUCCESS" for group in self.groups):
+            self.failure = "NCCL reported an asynchronous error"
+
+    def aborted_on_device(self) -> torch.Tensor:
+        """Return whether an abort has begun by the time the current stream gets here, as a device tensor."""
+        if self._aborted_flag is None:
+            with torch.inference_mode(False):
+                self._aborted_flag = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
+        if self.failure or self.aborting.is_set():
+            self._aborted_flag.fill_(True)
+        return self._aborted_flag.to(self.device, non_blocking=True)
+
+    # ---- waiting --------------------------------------------------------------------------------
+
+    def wait_for_event(self, event: Any) -> None:
+        """Block until the device passes `event`. Raises RuntimeError on any failure up to then."""
+        while not event.query():
+            self.check()
+            time.sleep(POLL_S)
+        self.collect_errors()
+        self.check()
+
+    def synchronize(self, works: Iterable[Any]) -> None:
+        """Wait once for the current stream and `works`. Raises RuntimeError unless all of them succeeded."""
+        try:
+            self.stream = torch.cuda.current_stream(self.device)
+            for work in works:
+                if isinstance(work, DeviceWork):
+                    work.block_stream()
+            self.wait_for_event(self.stream.record_event())
+        except RuntimeError as error:
+            self.fail(error)
+            raise
+
+    # ---- aborting -------------------------------------------------------------------------------
 
     def cut(self) -> int:
-        """Abort every NCCL communicator, then shut the gloo connections."""
-        backends, self._backends = self._backends, []
-        for backend in backends:
-            backend.abort()
-        return super().cut() + len(backends)
+        """Shut the gloo connections, and have the monitor abort the communicators. Does not block."""
+        self.aborting.set()
+        return super().cut()
+
+    def abort(self, timeout_s: float, setup_timeout_s: float) -> bool:
+        """Abort all communicators concurrently, since one can block behind another. False on timeout."""
+        if self._aborted_flag is not None:
+            self._aborted_flag.fill_(True)
+        time.sleep(ABORT_DELAY_S)
+        if any(group.connecting for group in self.groups):  # PyTorch cannot interrupt a setup
+            timeout_s += setup_timeout_s
+        return _run_concurrently([group.abort for group in self.groups], timeout_s)
+
+    def drain(self, timeout_s: float) -> bool:
+        """Wait for all queued work on the device. False on timeout."""
+
+        def synchronize() -> None:
+            torch.cuda.set_device(self.device)
+            torch.cuda.synchronize()
+
+        return _run_concurrently([synchronize], timeout_s)
+
+    def wait_aborted(self) -> None:
+        """The monitor exits the process if the abort misses its deadline."""
+        if self.monitor is not None:
+            self.monitor.join()
+
+    def release(self) -> None:
+        """Destroy the groups in the background: after an error, their destructors take seconds."""
+        groups, self.groups = self.groups, []
+        threading.Thread(target=groups.clear, name="keepstep-release", daemon=False).start()
+
+
+def _run_concurrently(calls: list[Callable[[], None]], timeout_s: float) -> bool:
+    def run(call: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # the caller checks the device afterwards
+            call()
+
+    deadline_s = time.monotonic() + timeout_s
+    threads = [threading.Thread(target=run, args=(one,), name="keepstep-abort", daemon=True) for one in calls]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline_s - time.monotonic()))
+    return not any(thread.is_alive() for thread in threads)

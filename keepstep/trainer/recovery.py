@@ -33,10 +33,12 @@ from keepstep.core.worker_events import (
     VotesCounted,
 )
 from keepstep.errors import KeepstepError, ProtectionError, UsageError
-from keepstep.trainer import buckets
+from keepstep.trainer import buckets, timeouts
 from keepstep.trainer.adapters import resets
 from keepstep.trainer.adapters.wrappers import with_built
+from keepstep.trainer.cuda.monitor import monitored_fabric
 from keepstep.trainer.gloo import GlooFabric
+from keepstep.trainer.nccl import NcclFabric
 from keepstep.trainer.node_gate import NodeGate
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.reports import Reports
@@ -44,10 +46,6 @@ from keepstep.trainer.session import Session
 from keepstep.trainer.store import AgentStore
 from keepstep.wire import codec
 from keepstep.wire.page import Phase
-
-MEMBERS_TIMEOUT_S = 600.0  # a cold replacement may compile for minutes; its death is the agent's to see
-GROUP_TIMEOUT_S = 15.0
-VOTE_TIMEOUT_S = 120.0
 
 
 class Outcome(enum.Enum):
@@ -97,11 +95,7 @@ def make_fabric(session: Session) -> GlooFabric:
     """The inner groups' transport of this process: NCCL beside gloo where the script asked for a GPU."""
     host = session.link.welcome.advertise
     if session.device_type == "cuda":
-        import torch
-
-        from keepstep.trainer.nccl import NcclFabric
-
-        return NcclFabric(host, torch.device("cuda", torch.cuda.current_device()))
+        return monitored_fabric(session, host)
     return GlooFabric(host)
 
 
@@ -112,9 +106,10 @@ def meet(session: Session, generation: Generation) -> None:
     assert fabric is not None
     own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.page_path}
     members = generation.members
+    timeouts.publish(session, store)
     store.set(f"member/{members.index(session.worker)}", json.dumps(own))
     pages = {}
-    for member, told in zip(members, store.gather("member/", len(members), MEMBERS_TIMEOUT_S), strict=True):
+    for member, told in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
         other = json.loads(told)
         if member != session.worker:
             fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])
@@ -133,7 +128,13 @@ def connect_group(session: Session, group: Any) -> None:
     assert session.store is not None
     assert session.fabric is not None
     with session.store.connecting(f"group/{group.short_key}", group.size()) as store:
-        inner = session.fabric.connect(store, group.getRank(), group.size(), GROUP_TIMEOUT_S)
+        inner = session.fabric.connect(
+            store,
+            group.getRank(),
+            group.size(),
+            timeouts.timeout_s(session, "connect"),
+            group.backend_options,
+        )
     group.connected(inner, session.page.generation)
     if session.node_gate is None:  # else the agent sees every rank's end
         session.fabric.watch()
@@ -220,6 +221,8 @@ class Recovery:
         except UsageError:
             raise  # the script's fault: trying again would not help
         except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
+            if isinstance(session.fabric, NcclFabric):
+                session.fabric.check_device()  # no new generation would repair this worker's own GPU
             lines = str(error).splitlines()
             reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
             with session.lock:
@@ -240,8 +243,11 @@ class Recovery:
         session.groups.settle(poisoned=True)
         if session.fabric is not None:
             session.fabric.cut()
+            session.fabric.wait_aborted()
         session.groups.drain()
         session.groups.detach()
+        if session.fabric is not None:
+            session.fabric.release()
         modules = with_built(session.protected.modules.values())
         resets.reset(modules)
         buckets.hand_over(modules)
@@ -271,8 +277,8 @@ class Recovery:
         session.faults.at("vote")
         members = generation.members
         store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
-        votes = []
-        for member, told in zip(members, store.gather("vote/", len(members), VOTE_TIMEOUT_S), strict=True):
+        votes, limit_s = [], timeouts.timeout_s(session, "vote")
+        for member, told in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
             other = codec.decode(told)
             if not isinstance(other, Vote) or other.worker != member:
                 raise ProtectionError(f"member {member} voted with a {type(other).__name__}")

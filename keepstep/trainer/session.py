@@ -36,7 +36,7 @@ from keepstep.core.worker_events import (
     WorkerEvent,
 )
 from keepstep.errors import UsageError
-from keepstep.trainer import buckets
+from keepstep.trainer import buckets, devices
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.adapters.shard import shard_identity
 from keepstep.trainer.adapters.wrappers import with_built
@@ -425,6 +425,9 @@ class Session:
         """The script has built everything: refuse stray collectives."""
         buckets.hand_over(with_built(self.protected.modules.values()))
         self.groups.settle(place=Place.OUTSIDE)
+        if warning := devices.other_gpu_warning({**self.protected.parameters(), **self.protected.buffers()}):
+            self.say(f"warning: {warning}")
+            self.protected.mark_inexact(warning)
 
     # ---- ends -----------------------------------------------------------------------------------
 

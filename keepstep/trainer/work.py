@@ -7,11 +7,15 @@ waits for gloo alone: `wait_until_over` looks up now and then, and who waits in 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+
+from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.leaving import leave_lost_step
 
 if TYPE_CHECKING:
     from keepstep.trainer.elastic import ElasticGroup
@@ -47,6 +51,21 @@ def result_of(arguments: tuple[Any, ...]) -> Any:
     return [arguments[0]] if isinstance(arguments[0], torch.Tensor) else arguments[0]
 
 
+def _flattened(result: Any) -> list[torch.Tensor]:
+    if isinstance(result, list | tuple):
+        return [tensor for item in result for tensor in _flattened(item)]
+    return [result] if isinstance(result, torch.Tensor) else []
+
+
+def _completed_future(result: Any) -> torch.futures.Future[Any]:
+    """A future of `result`. Waiting for it orders CUDA streams after the current one."""
+    tensors = _flattened(result)
+    devices: list[Any] = list({tensor.device for tensor in tensors if tensor.is_cuda})
+    future: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+    future.set_result(tensors)
+    return future
+
+
 class Waits:
     """How long the user's thread has waited for other ranks since it was last asked.
 
@@ -64,6 +83,10 @@ class Waits:
         """A wait is over that began at `began_ns`, on CLOCK_MONOTONIC."""
         self.spent_ns += time.monotonic_ns() - (self.handed_ns or began_ns)
         self.handed_ns = 0
+
+    def on_stream(self, wait: Callable[[], None]) -> None:
+        """Call `wait`, which blocks the current CUDA stream but not the host."""
+        wait()
 
     def take(self, spent_ns: int) -> int:
         """How much of the last `spent_ns` was not waiting, in ns; the count begins anew."""
@@ -90,6 +113,9 @@ class DoneWork(_Work):
 
     def get_future(self) -> torch.futures.Future[Any]:
         return self._future
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._future.value())
 
 
 class Operation:
@@ -141,6 +167,37 @@ class Operation:
             group.keep_in_journal(self._told, self._name, self._arguments)
         self._forget()
 
+    def wait_for_result(self) -> None:
+        """The script's wait. In a step, a GPU operation only blocks the stream: the commit barrier checks it."""
+        work, registry = self.work, self._group.registry
+        if not isinstance(work, DeviceWork):
+            self.wait()
+        elif registry.in_step and self._told is None and not work.needs_host_wait:
+            try:
+                registry.waits.on_stream(work.block_stream)
+            except RuntimeError:
+                self.wait()  # handles the failure
+            self._arguments = ()
+        else:
+            self.wait()
+            leave_lost_step(registry)
+
+    def future(self) -> Any:
+        """The inner group's future, or None if the caller must wait instead."""
+        work = self.work
+        if isinstance(work, DeviceWork):
+            # NCCL's future completes at the launch, and no commit barrier checks an aside's results.
+            unchecked = self._group.registry.in_aside and self._name not in ("send", "recv")
+            work = None if unchecked else work.native
+        elif work is not None:
+            self.lent = True
+        return None if work is None else work.get_future()
+
+    def note_end(self) -> None:
+        """Mark it as complete in the flight recorder."""
+        if (ring := self._group.ring) is not None:
+            ring.ended(self._place)
+
     def _forget(self) -> None:
         # Tensors must not live longer than the collective: FSDP counts on their memory.
         self.work = None
@@ -160,8 +217,7 @@ class Operation:
         except Exception as error:
             self._group.noted_failure(self._place)
             return f"{self._name}: {error}"
-        if (ring := self._group.ring) is not None:
-            ring.ended(self._place)
+        self.note_end()
         return None
 
     def drain(self) -> None:
@@ -184,9 +240,9 @@ class Operation:
 class BackgroundWork(_Work):
     """A running collective of a thread that the script started. `wait` raises ConnectionError when it failed."""
 
-    def __init__(self, work: Any, group: ElasticGroup, name: str) -> None:
+    def __init__(self, work: Any, group: ElasticGroup, name: str, result: Any = None) -> None:
         super().__init__()
-        self._work, self._group, self._name = work, group, name
+        self._work, self._group, self._name, self._result = work, group, name, result
 
     def wait(self, timeout: Any = None) -> bool:
         try:
@@ -202,26 +258,39 @@ class BackgroundWork(_Work):
         return bool(self._work.is_success())
 
     def get_future(self) -> Any:
+        if isinstance(self._work, DeviceWork):  # NCCL's future would hide an abort
+            self.wait()
+            return _completed_future(self._result)
         return self._work.get_future()
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._result)
 
 
 class GuardedWork(_Work):
     """What Python holds of a running collective. `wait()` never raises in a step: it poisons."""
 
-    def __init__(self, operation: Operation, waits: Waits) -> None:
+    def __init__(self, operation: Operation, waits: Waits, result: Any = None) -> None:
         super().__init__()
         self._operation = operation
         self._waits = waits
+        self._result = result
 
     def wait(self, timeout: Any = None) -> bool:
         if self._operation.work is not None:
             began_ns = time.monotonic_ns()
-            self._operation.wait()
+            self._operation.wait_for_result()
             self._waits.end(began_ns)
         return True
 
     def is_completed(self) -> bool:
-        return self._operation.is_completed()
+        completed = self._operation.is_completed()
+        if completed and isinstance(self._operation.work, DeviceWork):
+            self.wait()  # a script that only polls must not miss an abort
+        return completed
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._result)
 
     def is_success(self) -> bool:
         return self._operation.failure() is None
@@ -229,11 +298,35 @@ class GuardedWork(_Work):
     def get_future(self) -> Any:
         """The inner group's own future: no Python runs on gloo's thread. When it fails, DDP raises
         out of backward; the step's block swallows that and DDP is reset."""
-        operation = self._operation
-        if operation.work is None:
-            done: torch.futures.Future[Any] = torch.futures.Future()
-            done.set_result(None)
-            return done
-        operation.lent = True
+        future = self._operation.future()
+        if future is None:
+            self.wait()
+            return _completed_future(self._result)
         self._waits.handed_ns = time.monotonic_ns()
-        return operation.work.get_future()
+        return future
+
+
+class BatchWork(_Work):
+    """The operations of one `batch_isend_irecv` or coalescing block."""
+
+    def __init__(self, works: list[Any]) -> None:
+        super().__init__()
+        self._works = works
+
+    def wait(self, timeout: Any = None) -> bool:
+        for work in self._works:
+            work.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
+    def is_success(self) -> bool:
+        return all(work.is_success() for work in self._works)
+
+    def result(self) -> list[torch.Tensor]:
+        return [tensor for work in self._works for tensor in work.result()]
+
+    def get_future(self) -> Any:
+        self.wait()
+        return _completed_future(self.result())

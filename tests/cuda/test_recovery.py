@@ -13,6 +13,7 @@ LAYOUTS = [
     pytest.param(DDP, 2, id="ddp"),
     pytest.param("--parallel hsdp --bf16 --symmetric --steps 20", 4, id="hsdp"),
     pytest.param("--parallel tp --steps 20", 4, id="tp"),
+    pytest.param("--parallel pp --steps 20", 4, id="1f1b"),
 ]
 
 

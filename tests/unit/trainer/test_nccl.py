@@ -1,72 +1,23 @@
-"""The gate learns how every collective on a GPU ended, and a slow one is no failure. NCCL is made up, after its source."""
+"""The parts of the NCCL path that need no GPU. The rest is tested in tests/cuda."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.trainer import work
 from keepstep.trainer.api import Run
-from keepstep.trainer.elastic import ElasticGroup
+from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.gloo import GlooFabric
-from keepstep.trainer.groups import Groups, Place
-from keepstep.trainer.nccl import AccountableGroup
-
-
-class Collective:
-    """As ProcessGroupNCCL's: a wait with a limit that is reached aborts the communicator."""
-
-    def __init__(self, fails: bool) -> None:
-        self.fails, self.looks = fails, 0
-
-    def is_completed(self) -> bool:
-        self.looks += 1
-        return self.looks > 100
-
-    def get_future(self) -> None: ...
-
-    def wait(self, timeout: Any = None) -> None:
-        assert timeout is None and self.looks > 100, (
-            "the communicator is aborted, or nobody waits for the end"
-        )
-        if self.fails:
-            raise RuntimeError("NCCL communicator was aborted")
-
-
-class Nccl:
-    """As ProcessGroupNCCL: a synchronous collective hands back nothing."""
-
-    def __init__(self, fails: bool) -> None:
-        self.fails = fails
-
-    def allreduce(self, tensors: Any, options: Any) -> Collective | None:
-        return Collective(self.fails) if options.asyncOp else None
-
-
-@pytest.mark.parametrize("fails", [False, True])
-@pytest.mark.parametrize("asynchronous", [False, True])
-def test_the_gate_waits_for_a_slow_collective_on_the_gpu_and_hears_of_its_end(
-    asynchronous: bool, fails: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(work, "LOOK_UP", work.LOOK_UP / 100)
-    registry = Groups(2)
-    group = ElasticGroup(registry, "default", [0, 1], 0, 2)
-    inner: Any = AccountableGroup(Nccl(fails))  # type: ignore[arg-type]
-    group.connected(inner, 0)
-    registry.settle(place=Place.STEP)
-    options = dist.AllreduceOptions()
-    options.asyncOp = asynchronous
-    group.allreduce([torch.ones(1, device="meta")], options)
-    assert registry.finish_outstanding() is not fails
 
 
 def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
     fabric = GlooFabric("127.0.0.1")
-    group: Any = AccountableGroup(fabric.connect(dist.HashStore(), 0, 1, 5.0))
+    group: Any = NcclGroup(Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), None, dist.HashStore())
     total = torch.ones(1)
     running = group.allreduce([total], dist.AllreduceOptions())
     assert isinstance(running, dist.distributed_c10d.Work) and running.wait() and float(total) == 1.0

@@ -1,0 +1,79 @@
+"""The handle of one NCCL operation, which a stream or the host can wait for."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    from keepstep.trainer.nccl import NcclFabric
+
+
+class DeviceWork:
+    """Unlike PyTorch's handle, it never reports an aborted operation as successful.
+
+    Args:
+        needs_host_wait: The result must be known to be valid before any kernel reads it.
+        preserved: An output that gets its present contents back if the operation is aborted.
+    """
+
+    def __init__(
+        self, fabric: NcclFabric, *, needs_host_wait: bool = False, preserved: torch.Tensor | None = None
+    ) -> None:
+        self._fabric = fabric
+        self.needs_host_wait = needs_host_wait
+        self._preserved = None if preserved is None else (preserved.data, preserved.data.clone())
+        self.native: Any = None  # PyTorch's handle, until a stream waits: it keeps the tensors alive
+        self.event: Any = None  # follows the operation on the first stream that waited
+        self._succeeded = False
+
+    def block_stream(self) -> None:
+        """Make the current stream wait for the result. Raises RuntimeError if a failure is already known."""
+        if self._succeeded:
+            return
+        try:
+            stream = torch.cuda.current_stream(self._fabric.device)
+            if self.event is not None:
+                self.event.wait(stream)
+            elif (native := self.native) is not None:
+                native.wait()  # with a timeout it would block the host, and abort on expiry
+                self._restore_if_aborted()
+                self.event, self.native = stream.record_event(), None
+        except RuntimeError as error:
+            self._fabric.fail(error)
+            self._restore_if_aborted()
+        self._fabric.check()
+
+    def _restore_if_aborted(self) -> None:
+        if self._preserved is not None:
+            (output, before), self._preserved = self._preserved, None
+            output.copy_(torch.where(self._fabric.aborted_on_device(), before, output))
+
+    def wait(self, timeout: Any = None) -> None:
+        """Block the host until the result is valid. Raises RuntimeError on a failure or an abort."""
+        completed = self.is_completed()
+        self.block_stream()
+        if not completed:
+            try:
+                self._fabric.wait_for_event(self.event)
+            except RuntimeError as error:
+                self._fabric.fail(error)
+                raise
+        self._succeeded = True
+
+    def is_completed(self) -> bool:
+        """Whether `wait` would return or raise at once."""
+        fabric = self._fabric
+        if self._succeeded or fabric.failure or fabric.aborting.is_set():
+            return True
+        try:
+            if (native := self.native) is not None:
+                return bool(native.is_completed())
+            return self.event is not None and bool(self.event.query())
+        except RuntimeError as error:
+            fabric.fail(error)
+            return True
+
+    def is_success(self) -> bool:
+        return self._succeeded or not (self._fabric.failure or self._fabric.aborting.is_set())
