@@ -7,7 +7,7 @@ import math
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch._dynamo  # the first optimizer takes half a second to import it: a spare has that behind it
@@ -38,7 +38,7 @@ from keepstep.trainer.reports import Reports
 from keepstep.trainer.session import Session
 from keepstep.trainer.step import Step
 from keepstep.trainer.timeouts import timeout_s
-from keepstep.trainer.torch_pieces import supports_hot_spares
+from keepstep.trainer.torch_pieces import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.trainer.unnamed import notice_schedulers
 from keepstep.trainer.unregistered.watch import watch_unregistered
@@ -89,6 +89,11 @@ def init(
         plain.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
         _current = Run(None, None, None)
         return _current
+    if "nccl" in (backend or "") and (reason := unavailable(NCCL)):
+        from keepstep.trainer import unprotected as fallback
+
+        fallback.REASON = reason
+        return cast(Run, fallback.init(backend))
     _current = _init_protected(backend, symmetric and supports_hot_spares(), on_rank_change)
     return _current
 

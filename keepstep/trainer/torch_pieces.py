@@ -44,10 +44,12 @@ GATE = "the gate before optimizer.step()"
 LOADERS = "loader workers that die"
 REDO = "serving a step again"
 FSDP_RESET = "resetting FSDP2 after a lost step"
+NCCL = "replacing NCCL communicators"
 
 # Features that a job can be protected without, and the effect of disabling each.
 OPTIONAL_FEATURES = {
     FSDP_RESET: "jobs that use FSDP2 train unprotected",
+    NCCL: "jobs on GPUs train unprotected",
     RERANK: "spares stay warm despite symmetric=True",
 }
 
@@ -66,6 +68,10 @@ PIECES: dict[str, str] = {
     f"{_DIST}.Backend.register_backend": GROUPS,
     f"{_DIST}.distributed_c10d.Work": GROUPS,
     f"{_DIST}.distributed_c10d._new_group_with_tag": GROUPS,
+    f"{_DIST}.distributed_c10d._check_p2p_op_list": GROUPS,
+    f"{_DIST}.ProcessGroup._start_coalescing": NCCL,
+    f"{_DIST}.ProcessGroup._end_coalescing": NCCL,
+    "torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced": NCCL,
     f"{_DIST}.distributed_c10d._tensor_to_object": GROUPS,
     f"{_DIST}.Reducer._update_process_group": GROUPS,
     f"{_DIST}.Reducer._push_all_rebuilt_params": RESET,
@@ -121,6 +127,10 @@ PIECES: dict[str, str] = {
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._reset": LOADERS,
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._shutdown_workers": LOADERS,
 }
+
+if hasattr(torch.distributed, "ProcessGroupNCCL"):
+    for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
+        PIECES[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
 
 # What PyTorch 2.11 and 2.12 offer instead.
 _PREDECESSORS = {

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -23,8 +25,36 @@ def host_bytes(tensor: Tensor) -> Segment:
     return memoryview(memory).cast("B")
 
 
+class _ReadAhead(threading.local):
+    def __init__(self) -> None:
+        self.tensors: list[Tensor] = []
+        self.data: dict[int, Segment] = {}  # by id
+
+
+_ahead = _ReadAhead()
+
+
+@contextlib.contextmanager
+def read_ahead(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Fetch `tensors` with the block's first copy from their device. They must not change within the block."""
+    _ahead.tensors = [tensor for tensor in tensors if tensor.is_cuda and tensor.layout is torch.strided]
+    try:
+        yield
+    finally:
+        _ahead.tensors, _ahead.data = [], {}
+
+
 def device_bytes(tensors: Sequence[Tensor]) -> list[Segment]:
     """Return the bytes of tensors that share a device. They are packed there, so the stream is synchronized once."""
+    data = dict(_ahead.data)
+    ahead = [one for one in _ahead.tensors if type(one) is Tensor and one.device == tensors[0].device]
+    if missing := {id(one): one for one in (*tensors, *ahead) if id(one) not in data}:
+        data.update(zip(missing, _copy_packed(list(missing.values())), strict=True))
+    _ahead.data.update((id(one), data[id(one)]) for one in ahead)
+    return [data[id(one)] for one in tensors]
+
+
+def _copy_packed(tensors: Sequence[Tensor]) -> list[Segment]:
     try:
         flat = [_plain(one).as_strided((one.numel(),), (1,)).view(torch.uint8) for one in tensors]
         packed = flat[0] if len(flat) == 1 else torch.cat(flat)

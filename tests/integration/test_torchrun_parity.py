@@ -74,7 +74,10 @@ for step in run.steps(until=8):
     with step:
         update()
 await_status(True)
-dist.barrier(dist.new_group())
+dist.monitored_barrier(dist.new_group(), timeout=60.0)
+work = dist.all_reduce(torch.ones(1), async_op=True)
+work.wait()
+assert work.result()[0].item() == work.get_future().wait()[0].item() == 2
 update()
 """
 
@@ -200,8 +203,8 @@ def test_communicating_post_hook_trains_unprotected_and_a_failure_ends_the_job(t
 
 
 LATE_GROUP = """
-from keepstep.trainer import recovery
-recovery.GROUP_TIMEOUT_S = 1.0
+from keepstep.core import timeouts
+timeouts.RULES["connect"] = timeouts.Rule(1.0)
 time.sleep(2 * run.rank)
 dist.barrier(dist.new_group())
 assert not run.is_protected

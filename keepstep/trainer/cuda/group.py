@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import itertools
-import sys
 import threading
 import time
 import traceback
@@ -186,5 +186,5 @@ def first_tensor(value: Any) -> torch.Tensor | None:
 
 
 def _is_ddp_broadcast() -> bool:
-    frames = itertools.islice(traceback.walk_stack(sys._getframe()), _CALLER_DEPTH)
+    frames = itertools.islice(traceback.walk_stack(inspect.currentframe()), _CALLER_DEPTH)
     return any(frame.f_code.co_name == "_distributed_broadcast_coalesced" for frame, _ in frames)

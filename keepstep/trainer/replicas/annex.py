@@ -20,6 +20,8 @@ from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.adapters.tensors import in_memory_order, local_part
 from keepstep.trainer.replicas.checksums import as_bytes
 from keepstep.trainer.replicas.inventory import Inventory
+from keepstep.trainer.values_format import Segment
+from keepstep.trainer.values_tensors import device_bytes, host_bytes
 
 MAX_OBJECT_BYTES = 16 << 10
 MAX_WHOLE_BYTES = 64 << 10  # of all untrained tensors together; beyond that they are sampled
@@ -96,11 +98,9 @@ class Samples:
         return False
 
 
-def _to_host(views: list[Tensor]) -> bytearray:
+def _to_host(views: list[Tensor]) -> Segment:
     joined = torch.cat(views)
-    data = bytearray(joined.numel())
-    torch.frombuffer(data, dtype=torch.uint8).copy_(joined)
-    return data
+    return host_bytes(joined) if joined.is_cpu else device_bytes([joined])[0]
 
 
 class Annex:
