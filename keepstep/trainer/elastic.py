@@ -14,6 +14,7 @@ import functools
 import hashlib
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -53,6 +54,7 @@ IN_A_LOADER = (
     "training process, and hand the result to the dataset before the loader is made."
 )
 
+IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
 VOID = "{name}: the job is recovering from a failure; this thread's work is void."
 
 REFUSALS = {
@@ -415,6 +417,8 @@ def _make_every_group_elastic() -> None:
                     "Leave the backend out."
                 )
             backend = None
+            if timeout is not None and isinstance(getattr(dist.group.WORLD, "inner", None), NcclGroup):
+                warnings.warn(IGNORED_TIMEOUT, stacklevel=3)
         return original(ranks, timeout, backend, *more, **options)
 
     c10d._new_group_with_tag = new_group

@@ -99,6 +99,7 @@ def test_stuck_kernel_replaces_its_worker(stub: Lane, abort_waits: str, message:
     )
     assert replaced_ranks(job) == [1]
     assert message in job.output + job.worker_log()
+    assert "Exception in thread" not in job.worker_log()  # DDP's futures must not be completed twice
 
 
 def slow_rank_then_stuck_collective() -> None:
@@ -172,7 +173,7 @@ def replacements_die_during_setup() -> None:
         if once("before-setup"):
             time.sleep(0.5)
             die()
-        if once("inside-setup"):
+        if not once("survives") and once("inside-setup"):
             NcclGroup._enqueue = lambda *_: die(time.sleep(0.5))
 
     train(run, lambda place, step: None)
@@ -181,6 +182,10 @@ def replacements_die_during_setup() -> None:
 def test_second_failure_during_communicator_setup(lane: Lane) -> None:
     options = ["--timeouts", "communicator=8s"]
     job = lane.assert_recovers(
-        replacements_die_during_setup, "rank=1,step=5,at=backward", env=FAULTY, options=options
+        replacements_die_during_setup,
+        "rank=1,step=5,at=backward",
+        "rank=1,step=9,at=backward",
+        env=FAULTY,
+        options=options,
     )
     assert (job.run_dir / "inside-setup").exists() and replaced_ranks(job) == [1]

@@ -48,7 +48,8 @@ def uses_backend_features() -> None:
     run = selects_its_gpu()
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options.config.max_ctas = 8
-    group = dist.new_group(pg_options=options)
+    with pytest.warns(UserWarning, match="--hang-timeout"):
+        group = dist.new_group(pg_options=options, timeout=timedelta(seconds=1))
     applied = group.inner.backend.options
     assert applied.is_high_priority_stream and applied.config.max_ctas == 8
     with pytest.raises(AttributeError, match="not available under Keepstep"):
