@@ -4,7 +4,7 @@
     keepstep run --nproc-per-node 2 --spares 1 examples/finetune.py --text 'corpus/*.txt' --output tuned
     keepstep prove --kill rank=1,step=3 --kill rank=0,step=6 --kill rank=1,step=9 examples/finetune.py
 
-Without --text it trains on the source code of Python's standard library. It runs on the CPU, so by default
+Without --text it trains on the source code of Python's standard library. By default
 it tunes only the last transformer block.
 """
 
@@ -50,9 +50,11 @@ def token_stream(pattern: str, tokenizer: Any, context: int) -> IterableDataset:
 
 def main() -> None:
     arguments = parse_arguments()
-    run = keepstep.init()  # before Accelerator(), which then uses this process group
+    run = keepstep.init(backend="auto")  # before Accelerator(), which then uses this process group
     accelerator = Accelerator(
-        cpu=True, gradient_accumulation_steps=arguments.accumulate, step_scheduler_with_optimizer=False
+        cpu=run.device.type == "cpu",
+        gradient_accumulation_steps=arguments.accumulate,
+        step_scheduler_with_optimizer=False,
     )
     torch.manual_seed(run.rank)
 

@@ -31,6 +31,7 @@ from keepstep.trainer.session import Released, Session
 from keepstep.trainer.state import StateExchange
 from keepstep.trainer.step import Step
 from keepstep.trainer.strays import Strays
+from keepstep.trainer.values_tensors import read_ahead
 from keepstep.wire.page import Phase
 
 ALL_CLOSED = 1 << 30  # somebody passed every gate there is
@@ -217,8 +218,11 @@ class Loop:
             session.lender.lend(cursor, session.closed_gates)
         if session.faults.ordered:
             session.faults.at("between")
-        self.exchange.replicas.at_boundary()
-        self.recorder.write_start(machine.step_count, machine.lineage.digest, cursor, session.closed_gates)
+        with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
+            self.exchange.replicas.at_boundary()
+            self.recorder.write_start(
+                machine.step_count, machine.lineage.digest, cursor, session.closed_gates
+            )
         if not self._described and is_due(machine.step_count, session.resumption_due):
             self._described = True
             describe_state(session, self.recorder)
