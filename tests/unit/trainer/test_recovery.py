@@ -88,6 +88,7 @@ class Receiving(Overtaken):
     """The same worker, told by the verdict to copy worker 0's state."""
 
     def __init__(self) -> None:
+        self.fabric = None
         super().__init__()
         self.todo: deque[WorkerAction] = deque()
         self.machine.shard = "s"
