@@ -136,6 +136,11 @@ def test_packaged_data_files_are_found(installed: Installation) -> None:
     assert "<html" in (installed.folder / "report.html").read_text(encoding="utf-8")
 
 
+def test_gpu_test_workload_is_installed(installed: Installation) -> None:
+    module = installed.run("python -c 'from keepstep.cli.doctor_gpu import runs; print(runs.WORKLOAD)'")
+    assert "--state-mb" in installed.run(f"python -m {module.strip()} --help")
+
+
 def test_quick_start_survives_a_kill(installed: Installation, baseline: dict[Any, float]) -> None:
     with installed.start("keepstep run --nproc-per-node 2 --spares 1 --log-dir killed train.py") as job:
         installed.wait_for_training(job, "killed")
