@@ -91,7 +91,6 @@ class Agent:
             announcements=self._announcements,
             on_exit=self._worker_exited,
             cpus=config.cpus,
-            say=config.say,
             tls=config.tls,
         )
         self._witness = Witness(config, self._workers, self._announcements, self.questions)

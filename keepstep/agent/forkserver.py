@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import socket
 import subprocess
 import sys
@@ -15,6 +16,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from keepstep.errors import UsageError
+
+log = logging.getLogger(__name__)
 
 # Importing from a shared file system can take minutes; a fork takes milliseconds, and the agent stands still for it.
 IMPORT_TIMEOUT_S = 600.0
@@ -102,8 +105,7 @@ class ForkServer:
 class Forks:
     """What has to wait until this node's workers can be forked, and then by whom they are."""
 
-    def __init__(self, say: Callable[[str, str], None] | None = None) -> None:
-        self._say = say or (lambda text, level: None)
+    def __init__(self) -> None:
         self._server: ForkServer | None = None
         self._loading: asyncio.Task[None] | None = None
         self._trouble: UsageError | None = None
@@ -148,10 +150,10 @@ class Forks:
         try:
             if reason := await server.ready():
                 self._server = None
-                self._say(
-                    f"--preload is ignored: {reason}, so forked workers could not use a GPU. "
+                log.warning(
+                    "--preload is ignored: %s, so forked workers could not use a GPU. "
                     "Remove that module from --preload.",
-                    "warning",
+                    reason,
                 )
                 await asyncio.to_thread(server.close)  # releasing a CUDA context can take seconds
         except UsageError as error:

@@ -107,7 +107,6 @@ class Workers:
         on_exit: Callable[[Worker, WorkerExited], None],
         tls: TlsFiles | None = None,
         cpus: Mapping[int, frozenset[int]] | None = None,
-        say: Callable[[str, str], None] | None = None,
     ) -> None:
         self._tls = tls
         self._cpus = cpus or {}
@@ -118,7 +117,7 @@ class Workers:
         self._on_exit = on_exit
         self._workers: dict[int, Worker] = {}
         self._oom = OomWatch()
-        self._forks = Forks(say)
+        self._forks = Forks()
 
     def __iter__(self) -> Iterator[Worker]:
         return iter(list(self._workers.values()))
