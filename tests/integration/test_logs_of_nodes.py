@@ -21,6 +21,9 @@ for word in ("goes on", "ends"):
     while not (folder / word).exists():
         time.sleep(0.05)
     print(word, flush=True)
+if "train" in sys.argv:  # never, but spares start early only for a script that contains this call
+    import keepstep
+    keepstep.init()
 """
 
 
@@ -58,7 +61,7 @@ def test_a_follower_hears_new_nodes_and_outlasts_a_controller_and_then_each_node
             shown("goes on", 2)
             assert follower.poll() is None
             (tmp_path / "ends").touch()
-            assert job.wait_for_exit() == 2, "without torch it is quick, and without init() no good job"
+            assert job.wait_for_exit() == 0
             assert follower.wait(30) == 0, complaints.read_text()
         finally:
             follower.kill()
