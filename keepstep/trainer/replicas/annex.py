@@ -27,6 +27,8 @@ MAX_OBJECT_BYTES = 16 << 10
 MAX_WHOLE_BYTES = 64 << 10  # of all untrained tensors together; beyond that they are sampled
 MAX_SAMPLES = 128
 SAMPLE_BYTES = 64
+MAX_KEYS = 64  # tracked one by one for each object
+ANY_KEY = ""
 
 
 class Samples:
@@ -117,21 +119,25 @@ class Annex:
             if name in protected.others and not isinstance(owner, LRScheduler | torch.amp.GradScaler)
         }
         self._too_large: set[str] = set()
-        self._late: set[str] = set()  # objects that have changed between an update and the next step
+        self._late: dict[str, set[str]] = {}  # object -> keys that have changed after an update
+        self._states: dict[str, Any] = {}  # of the latest snapshot
         self._at_barrier: dict[str, bytes] = {}
         self._sampled: list[bytes] = []
 
     def track(self, name: str) -> bool:
-        """Include an object in the snapshots. Returns False for a tensor or an object that is too large."""
+        """Include an object in the snapshots. Returns False for a tensor, or once a snapshot found it too large."""
         if name in self._objects and name not in self._too_large and name not in self._tracked:
             self._tracked[name] = self._objects[name]
-            self._pack_objects()
         return name in self._tracked
 
     def at_boundary(self) -> bytes:
         """Take the snapshot between two steps."""
+        before = self._states
         objects, self._sampled = self._pack_objects(), self._samples.take()
-        self._late.update(name for name, data in objects.items() if self._at_barrier.get(name, data) != data)
+        for name, data in objects.items():
+            if self._at_barrier.get(name, data) != data:
+                late = self._late.setdefault(name, set())
+                late |= _changed_keys(before[name], self._states[name]) if len(late) < MAX_KEYS else {ANY_KEY}
         self._at_barrier = {}
         return self._encode(objects, barrier=False)
 
@@ -141,7 +147,8 @@ class Annex:
         return self._encode(self._at_barrier, barrier=True)
 
     def _pack_objects(self) -> dict[str, bytes]:
-        packed = {name: values.to_bytes(stateful.take(owner)) for name, owner in self._tracked.items()}
+        self._states = {name: stateful.take(owner) for name, owner in self._tracked.items()}
+        packed = {name: values.to_bytes(state) for name, state in self._states.items()}
         for name in [name for name, data in packed.items() if len(data) > MAX_OBJECT_BYTES]:
             self._too_large.add(name)
             del packed[name], self._tracked[name]
@@ -151,7 +158,7 @@ class Annex:
         reasons = self._protected.inexact_reasons(lasting=True)
         if not (objects or self._sampled or reasons):
             return b""
-        return values.to_bytes([barrier, objects, self._sampled, sorted(self._late), reasons])
+        return values.to_bytes([barrier, objects, self._sampled, self._late, reasons])
 
     def covered(self, own: bytes) -> set[str]:
         """The names that a snapshot holds completely."""
@@ -186,8 +193,9 @@ class Annex:
             state, current = values.from_bytes(objects[name]), stateful.take(self._objects[name])
             before = values.from_bytes(base_objects[name]) if name in base_objects else current
             if not _equal(state, before):
+                stale = late.get(name, set()) if barrier else set()
+                differed[name] = stale.isdisjoint({ANY_KEY, *_changed_keys(before, state)})
                 stateful.give(self._objects[name], merge(before, state, current))
-                differed[name] = not (barrier and name in late)
         theirs = Samples.split(base_sampled)
         for name, data in Samples.split(sampled).items():
             if name not in restored and theirs.get(name, data) != data:
@@ -207,5 +215,12 @@ def merge(base: Any, own: Any, current: Any) -> Any:
     return own
 
 
+def _changed_keys(first: Any, second: Any) -> set[str]:
+    if not (isinstance(first, dict) and isinstance(second, dict)):
+        return {ANY_KEY}
+    unequal = {key for key in first.keys() & second.keys() if not _equal(first[key], second[key])}
+    return set(map(repr, unequal | (first.keys() ^ second.keys())))
+
+
 def _equal(first: Any, second: Any) -> bool:
-    return values.to_comparable(first) == values.to_comparable(second)
+    return first is second or values.to_comparable(first) == values.to_comparable(second)

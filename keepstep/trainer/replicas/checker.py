@@ -221,6 +221,7 @@ class ReplicaChecker:
         """Correct the copy with the lost rank's annex, after its record is loaded."""
         restored = {*self._protected.diverged.names, *self._recorder.recorded_buffers}
         differed = self._annex.apply(annex, source["base"], restored)
+        self._inventory.watch_frozen()
         self._bases = {step: source["base"]}
         unverified = self._unverified.union(source["diverged"]) - restored - self._annex.covered(annex)
         if lost := sorted(unverified.union(name for name, exact in differed.items() if not exact)):

@@ -18,6 +18,32 @@ from keepstep.trainer.adapters.tensors import in_memory_order, local_part, versi
 from keepstep.trainer.adapters.wrappers import find_wrappers, with_built
 from keepstep.trainer.replicas.checksums import checksums, is_plain
 
+SAMPLED_ELEMENTS = 64
+
+
+class _Frozen:
+    """Tells a script's write to an untrained parameter, such as a target network's, from corruption.
+
+    Writes through `.data` leave the version unchanged, but unlike a memory fault they affect the whole tensor.
+    """
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._version, self._sample = version(tensor), _sample(tensor)
+        self._checksum: int | None = None
+
+    def was_written(self, tensor: Tensor, checksum: int) -> bool:
+        if checksum == self._checksum:
+            return False  # the usual case needs no read from the device
+        self._checksum, sample = checksum, _sample(tensor).to(self._sample.device)
+        if version(tensor) != self._version or sample.shape != self._sample.shape:
+            return True
+        return int((sample != self._sample).sum()) >= min(2, sample.numel())
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    flat = in_memory_order(local_part(tensor)).reshape(-1)
+    return flat[:: flat.numel() // SAMPLED_ELEMENTS + 1].clone()
+
 
 class Inventory:
     """The tensors and other objects that the script registered as replicated. Create it when the loop starts."""
@@ -36,25 +62,33 @@ class Inventory:
         self.trained = set(protected.parameters())
         buffers = protected.buffers()
         self.unwrapped: dict[str, Tensor] = {}  # parameters and buffers outside DDP and FSDP
-        self._versions: dict[str, int] = {}  # of wrapped parameters
+        self._wrapped: dict[str, Tensor] = {}  # parameters
+        self._frozen: dict[str, _Frozen] = {}
         for name, tensor in protected.whole_tensors().items():
             if id(tensor) not in wrapped:
                 if self.parameter_of(name) == name and is_plain(local_part(tensor)):
                     self.unwrapped[name] = tensor
             elif name not in buffers:
-                self._versions[name] = version(tensor)
+                self._wrapped[name] = tensor
+        self.watch_frozen()
+
+    def watch_frozen(self) -> None:
+        """Take the current values of wrapped, untrained parameters as their reference, as after a copy."""
+        untrained = ((name, one) for name, one in self._wrapped.items() if name not in self.trained)
+        self._frozen = {name: _Frozen(one) for name, one in untrained if is_plain(local_part(one))}
 
     def parameter_of(self, name: str) -> str:
         """The parameter that a tensor of optimizer state belongs to; any other name is returned unchanged."""
         owner, _, rest = name.partition("/")
         return rest.rpartition("/")[0] if owner in self._protected.optimizers else name
 
-    def _kind(self, name: str, tensor: Tensor) -> Kind:
+    def _kind(self, name: str, tensor: Tensor, checksum: int) -> Kind:
         parameter = self.parameter_of(name)
         if parameter in self.trained:
-            return Kind.SYNCHRONIZED if parameter in self._versions else Kind.TRAINED
-        frozen = self._versions.get(name) == version(tensor)  # wrapped, and never written by the script
-        return Kind.SYNCHRONIZED if frozen else Kind.UNMANAGED
+            return Kind.SYNCHRONIZED if parameter in self._wrapped else Kind.TRAINED
+        if name in self._frozen and self._frozen[name].was_written(tensor, checksum):
+            del self._frozen[name]
+        return Kind.SYNCHRONIZED if name in self._frozen else Kind.UNMANAGED
 
     def table(self, selected: Callable[[str], bool]) -> dict[str, Entry]:
         """Checksum the items whose names are selected."""
@@ -63,7 +97,7 @@ class Inventory:
             name: in_memory_order(part) for name, one in whole.items() if is_plain(part := local_part(one))
         }
         table = {
-            name: Entry(checksum, local[name].nbytes, self._kind(name, whole[name]))
+            name: Entry(checksum, local[name].nbytes, self._kind(name, whole[name], checksum))
             for name, checksum in checksums(local).items()
         }
         for name, owner in self._protected.objects().items():
