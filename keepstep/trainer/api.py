@@ -229,7 +229,10 @@ class Run:
     @property
     def live(self) -> bool:
         """False while a spare rehearses: leave no trace then (files, experiment trackers)."""
-        return self._session is None or self._session.live
+        if self._session is None:
+            return True
+        self._session.script_reads_live = True
+        return self._session.live
 
     @property
     def rank(self) -> int:
@@ -382,7 +385,7 @@ class Run:
 
         An invalid call raises UsageError in the first steps. Later it is ignored, with one warning.
         """
-        if self._session is None or self._reports is None or not self.live:
+        if self._session is None or self._reports is None or not self._session.live:
             return
         try:
             if self._loop is not None and self._loop.in_block and self._loop.gate.passed:

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from keepstep.trainer.loop import Loop
 
 REHEARSED_STEPS = 2  # DDP settles its buckets at the start of the second iteration: one is not enough
+UNGUARDED_ASIDE = (
+    "warning: this replacement warmed up by running step.aside() for steps 0 and 1 with untrained weights, and "
+    "the script did not check run.live. If those asides write checkpoints, guard the writes with `if run.live:`."
+)
 
 
 def _steps_needed() -> int:
@@ -34,6 +38,7 @@ class Rehearsal:
         self._cursor = cursor
         self._become_rank = become_rank
         self._shadow = Shadow(loop.session)
+        self.ran_aside = False
         self._done = 0
         self._needed = REHEARSED_STEPS
         self._micro = 0
@@ -49,6 +54,8 @@ class Rehearsal:
             self._loop.reports.drop()
             if self._become_rank():
                 self._shadow.settle(self._loop)
+                if self.ran_aside and not self._loop.session.script_reads_live:
+                    self._loop.session.say(UNGUARDED_ASIDE)
                 return None
         batch = None
         if self._cursor is not None:

@@ -108,6 +108,7 @@ class Session:
         self.released = False
         self._past_barriers = False
         self.rehearsing = False
+        self.script_reads_live = False
         self.device_type = "cpu"
         self.ends: Ends | None = None
         self.unmanaged: UnmanagedUpdates | None = None

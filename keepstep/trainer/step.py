@@ -65,6 +65,7 @@ class Aside:
         if loop.in_block:
             raise UsageError("step.aside() inside `with step:`: it stands before the block.")
         if loop.session.rehearsing:
+            loop.rehearsal.ran_aside = True
             return
         if loop.exchange.offers:  # an evaluation may swap other weights in
             loop.session.page.enter(Phase.WAITING)

@@ -82,3 +82,12 @@ def test_a_parameter_group_that_is_added_later_ends_protection_and_not_training(
     job = run_job(tmp_path / "run", [str(script)], ranks=1)
     assert job.status == 0, job.output
     assert "protection off: rank 0: worker 0: its optimizers hold other parameters" in job.output
+
+
+@pytest.mark.parametrize("guard", ["True", "run.live"])
+def test_replacement_warns_if_its_warm_up_ran_an_unguarded_aside(guard: str, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(f"{HEAD}    with step.aside():\n        if {guard}: print('saved'){BLOCK}")
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=["rank=0,step=5,at=backward"])
+    assert job.status == 0, job.output
+    assert ("did not check run.live" in job.worker_log()) == (guard == "True")
