@@ -50,7 +50,7 @@ demo: venv
 	$(RUN)/keepstep demo --out build/demo
 
 test: venv
-	$(RUN)/python -m pytest tests -m "not soak" -n 3 --durations=15
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests -m "not soak" -n 3 --durations=15
 
 # For debugging only: CI never retries.
 retest: venv
@@ -58,7 +58,7 @@ retest: venv
 
 # --confcutdir keeps tests/conftest.py, and with it tests/thrift, out of this stage.
 test-wheel: venv
-	$(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
 
 venv-cuda:
 	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS)

@@ -89,7 +89,9 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
 
     def nccl() -> None:
         copy = DeviceCopy(store, "copy", checksum=chunk_checksum, cancelled=never, timeout_s=TIMEOUT_S)
-        if failure := (copy.send if role == "source" else copy.receive)([outgoing(state).data]):
+        buffer = outgoing(state)
+        assert not isinstance(buffer, memoryview)
+        if failure := (copy.send if role == "source" else copy.receive)([buffer.data]):
             raise RuntimeError(failure)
 
     def tcp() -> None:

@@ -50,5 +50,5 @@ def install(group_type: type[Any]) -> None:
             return resolved.monitored_barrier(timeout, wait_all_ranks)
         return barrier(group, timeout, wait_all_ranks)
 
-    c10d._check_p2p_op_list = check_and_group
+    c10d._check_p2p_op_list = check_and_group  # type: ignore[assignment]
     dist.monitored_barrier = c10d.monitored_barrier = monitored_barrier

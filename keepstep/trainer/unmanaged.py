@@ -51,7 +51,7 @@ def track_joins() -> None:
         _open_joins.discard(join)
         return original_exit(join, *exception)
 
-    Join.__enter__, Join.__exit__ = enter_join, exit_join  # type: ignore[method-assign, assignment]
+    Join.__enter__, Join.__exit__ = enter_join, exit_join  # type: ignore[method-assign]
 
 
 class UnmanagedUpdates:

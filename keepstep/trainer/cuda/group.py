@@ -98,7 +98,8 @@ class NcclGroup:
     @contextlib.contextmanager
     def batch(self) -> Iterator[None]:
         """Launch the operations of the block as one NCCL group, so that they progress together."""
-        self._batch = calls = []
+        calls: list[Any] = []
+        self._batch = calls
         launching = False
         try:
             yield

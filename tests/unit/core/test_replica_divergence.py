@@ -62,7 +62,9 @@ def test_minority_is_rebuilt_once_and_a_relapse_only_alerts():
     assert "returned after a rebuild" in protection(job.machine.state).reason
 
 
-@pytest.mark.parametrize(("checksums", "observe"), [([1, 2], False), ([1, 1, 2, 3], False), ([1, 2, 1], True)])
+@pytest.mark.parametrize(
+    ("checksums", "observe"), [([1, 2], False), ([1, 1, 2, 3], False), ([1, 2, 1], True)]
+)
 def test_no_worker_is_killed_without_a_majority_or_in_observe_mode(checksums, observe):
     job = job_of("a" * len(checksums), observe=observe)
     assert not of(KillWorker, check(job, 25, checksums))

@@ -113,7 +113,9 @@ class Session(SimpleNamespace):
 def test_a_spare_that_was_built_as_one_stage_of_a_pipeline_never_plays_another() -> None:
     sent: list[Any] = []
     tell_journal(Session("blocks.2.weight", rank=1, link=SimpleNamespace(send=sent.append)))  # type: ignore[arg-type]
-    link = SimpleNamespace(fetch=lambda what, rank, lineage: sent[0])
+    link = SimpleNamespace(
+        fetch=lambda what, rank, lineage: sent[0], welcome=SimpleNamespace(timeouts={"setup": 1})
+    )
     spare, reranker = (
         Session("blocks.0.weight", link=link, world_size=2),
         SimpleNamespace(samplers=[], check=max, apply=max),
