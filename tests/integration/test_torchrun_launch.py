@@ -135,6 +135,7 @@ def test_replacement_sees_only_the_lost_ranks_variables(job: Job, read: str, har
     if read == "late":
         job.until(lambda: "spares stay warm" in job.output)
     job.until_spare("warm")
+    job.until(lambda: status_of(RunDirectory(job.run_dir))["state"] == "running")
     if harm == "kill":
         workers_of(job.run_dir)[0].kill()
     else:

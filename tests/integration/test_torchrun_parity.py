@@ -153,6 +153,23 @@ def test_hugging_face_trainer_finishes_unprotected_and_its_lost_updates_are_coun
     assert "7 steps lost" in job.output
 
 
+PEER_ERROR_FIRST = """
+import os, sys, keepstep
+run = keepstep.init()
+if os.environ["KEEPSTEP_WORKER"] == "0":
+    raise RuntimeError("[gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:1: Connection reset by peer")
+import torch.distributed as dist
+dist.barrier()
+sys.stderr.write(f"result of {run.rank}: done\\n")
+"""
+
+
+def test_lost_peer_outside_the_loop_is_not_blamed_on_the_script(tmp_path: Path) -> None:
+    job = launch(tmp_path, PEER_ERROR_FIRST)
+    assert job.status == 0 and len(results(job.worker_log())) == 2, job.output
+    assert job.ledger("incident_closed")
+
+
 LATE_VIOLATIONS = """
 for step in run.steps(until=12):
     if step.number == 4:
