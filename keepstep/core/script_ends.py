@@ -17,6 +17,8 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping or worker.standing is Standing.EXITED:
         return
+    if state.restarting and not worker.useful:
+        return  # it is being killed for the restart, and so are its peers
     name = state.name(event.worker)
     state.say(f"{name}: {event.summary}\n{event.traceback}".rstrip(), "error")
     worker.step = max(worker.step, event.step)

@@ -93,6 +93,15 @@ class Ends:
         if isinstance(error, UsageError):
             self._refused(error, trace)
             return
+        groups = session.groups
+        if (
+            groups.place is Place.SETUP
+            and session.live
+            and not groups.observing
+            and (failure := blame.lost_peer(error))
+        ):
+            groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
+            session.strand()
         self._older_hook(kind, error, trace)
         hardware = blame.is_hardware(error)
         internal = not hardware and not session.groups.failed and is_internal(error)
