@@ -56,7 +56,7 @@ test: venv
 retest: venv
 	$(RUN)/python -m pytest tests -m "not soak" --last-failed --last-failed-no-failures none
 
-# --confcutdir keeps tests/conftest.py, and with it tests/thrift, out of this stage.
+# --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
 
@@ -70,14 +70,14 @@ test-torch:
 	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))
 	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
-	  tests/torch_versions/check_recovery.py tests/unit/trainer/test_resets.py tests/unit/trainer/test_torch_pieces.py
+	  tests/torch_versions/check_recovery.py tests/unit/trainer/parallel/test_resets.py tests/unit/trainer/test_torch_compat.py
 
 check: venv
 	$(RUN)/ruff check .
 	$(RUN)/ruff format --check .
 	$(RUN)/mypy --strict --follow-imports=silent keepstep/core keepstep/wire
 	$(RUN)/mypy
-	$(RUN)/python -m pytest -q tests/test_arrows.py
+	$(RUN)/python -m pytest -q tests/test_architecture.py
 
 format: venv
 	$(RUN)/ruff check --fix .

@@ -20,11 +20,11 @@ from typing import Any
 from common import Options, conclude, start, table
 from permit import permit_steps
 
-from keepstep.cli.cluster import Cluster
-from keepstep.cli.jobs import JobFailed, LaunchedJob
-from keepstep.cli.reports import Reports, compare, kill_to_next_new_step_s
-from keepstep.cli.source import request
-from keepstep.controller.ledger import LedgerReader
+from keepstep.client.job import request
+from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s
+from keepstep.ledger.store import LedgerReader
+from keepstep.tools.local_job import JobFailed, LaunchedJob
+from tests.support.cluster import Cluster
 
 JOB = Path(__file__).resolve().parent / "recovery_job.py"
 STEPS, HELD, HARMED = 400, 20, 40

@@ -14,7 +14,7 @@ from typing import Any
 
 import budgets
 
-from keepstep.cli.jobs import stoppable
+from keepstep.tools.local_job import stoppable
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from control_agents import Fleet
 from control_core import core_decisions
 from control_readings import SLOTS
 
-from keepstep.controller.rundir import RunDirectory
+from keepstep.ledger.rundir import RunDirectory
 
 SEED = 20260901
 CROWD = Path(__file__).resolve().parent / "control_agents.py"

@@ -24,12 +24,14 @@ from typing import Any
 from control_readings import evidence, sensors
 from websockets.asyncio.client import ClientConnection, connect
 
-from keepstep.agent import limits
-from keepstep.agent.connection import ping_s
-from keepstep.agent.health import REPEATED_ONCE_IN
-from keepstep.agent.vitals import TIMED_ONCE_IN
+from keepstep.agent.control.client import ping_s
+from keepstep.agent.watchdog.health import REPEATED_ONCE_IN
+from keepstep.agent.watchdog.sampler import TIMED_ONCE_IN
+from keepstep.agent.workers import limits
 from keepstep.core.actions import Announce, KillWorker, Probe, StandBy, StartWorker
 from keepstep.core.events import (
+    ComputeTimed,
+    HealthSeen,
     NodeProgressed,
     ProbeAnswered,
     Resumed,
@@ -37,11 +39,10 @@ from keepstep.core.events import (
     WorkerExited,
     WorkerParked,
 )
-from keepstep.core.health_events import ComputeTimed, HealthSeen
-from keepstep.core.together import joined
+from keepstep.core.job.batching import joined
 from keepstep.core.types import Generation
-from keepstep.wire.changes import changed
 from keepstep.wire.codec import decode, encode
+from keepstep.wire.deltas import changed
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,

@@ -7,7 +7,7 @@ import time
 
 from keepstep.core.actions import Announce, StartWorker
 from keepstep.core.events import AgentJoined, NodeProgressed, NodeResumed, WorkerExited, WorkerParked
-from keepstep.core.job import JobConfig, JobMachine
+from keepstep.core.job.machine import JobConfig, JobMachine
 
 SLOTS, SETUP_STEPS, SEED = 8, 2, 20260901
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 
-from keepstep.core.health_events import SignalSeen
-from keepstep.monitor.host import HostSource
-from keepstep.monitor.nvml import NvmlSource
+from keepstep.core.events import SignalSeen
+from keepstep.monitor.sources.host import HostSource
+from keepstep.monitor.sources.nvml import NvmlSource
 
 SLOTS = 8  # of a node
 EVENTS = {"xid", "vanished", "clock_jump"}  # what a healthy machine never tells

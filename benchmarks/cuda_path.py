@@ -16,7 +16,7 @@ from pathlib import Path
 from common import Options, conclude, start, table
 from transfer_memory import transfer_host_mb
 
-from keepstep.cli.jobs import LaunchedJob
+from keepstep.tools.local_job import LaunchedJob
 
 ROOT = Path(__file__).resolve().parents[1]
 JOB = Path(__file__).with_name("cuda_path_job.py")

@@ -1,4 +1,4 @@
-"""Processes that import for every job of a short benchmark what it needs, as for the jobs of the tests (tests/thrift).
+"""Processes that import for every job of a short benchmark what it needs, as for the jobs of the tests (tests/prefork).
 
 Each `keepstep` and each job's fork server would import it for itself, and on two cores that took half of a run that is to
 end within 50 s.
@@ -19,8 +19,8 @@ from unittest import mock
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))
 
-from tests.thrift.commands import Handed  # noqa: E402 - tests are not installed
-from tests.thrift.importing import importing  # noqa: E402
+from tests.prefork.commands import Handed  # noqa: E402 - tests are not installed
+from tests.prefork.importing import importing  # noqa: E402
 
 LIMIT_S = 60.0
 
@@ -33,8 +33,8 @@ def imported_once() -> Iterator[None]:
         paths = [os.environ.get("PYTHONPATH", ""), str(ROOT / "tests" / "thrift")]
         found = {"TEST_NURSERY": str(workers), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
         with (
-            importing("tests.thrift.nursery", str(workers), "torch"),
-            importing("tests.thrift.commands", str(commands)),
+            importing("tests.prefork.workers", str(workers), "torch"),
+            importing("tests.prefork.commands", str(commands)),
             mock.patch.dict(os.environ, found),
             mock.patch.object(Handed, "path", str(commands)),
             mock.patch.object(subprocess, "Popen", Handed),

@@ -27,10 +27,10 @@ from typing import Any
 from common import Options, conclude, start, table
 from permit import permit_steps
 
-from keepstep.cli.jobs import JobFailed, LaunchedJob
-from keepstep.cli.reports import Line, compare
-from keepstep.cli.source import request
-from keepstep.controller.rundir import RunDirectory
+from keepstep.client.job import request
+from keepstep.client.step_reports import Line, compare
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.tools.local_job import JobFailed, LaunchedJob
 
 JOB = Path(__file__).resolve().parent / "migration_job.py"
 START_LIMIT_S, MOVE_LIMIT_S, END_LIMIT_S = 120.0, 120.0, 300.0

@@ -19,10 +19,10 @@ from typing import Any
 
 from permit import permit_steps
 
-from keepstep.cli.cluster import Cluster, Node
-from keepstep.cli.jobs import JobFailed
-from keepstep.cli.reports import kill_to_next_new_step_s
-from keepstep.cli.wires import Network
+from keepstep.client.step_reports import kill_to_next_new_step_s
+from keepstep.tools.local_job import JobFailed
+from tests.support.cluster import Cluster, Node
+from tests.support.network import Network
 
 NODES, RANKS_PER_NODE = 2, 2
 PERMIT, SPARE_NODE = "permit", "spare0"

@@ -29,7 +29,7 @@ from peers_figures import Result, figures, look_beside, result_of
 from peers_runs import SEED, Fault, Run, System
 from peers_schedule import Schedule, Turn, usual_s
 
-from keepstep.cli.jobs import JobFailed, stoppable
+from keepstep.tools.local_job import JobFailed, stoppable
 
 STEPS, QUICK_STEPS = 280, 14
 EVERY = (10, 50)  # steps between two checkpoints

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.cli.jobs import JobFailed
+from keepstep.tools.local_job import JobFailed
 
 HERE = Path(__file__).resolve().parent
 RANKS = 3

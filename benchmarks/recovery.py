@@ -3,7 +3,7 @@
 Whole jobs under `keepstep run`, harmed from outside with real signals at random moments of a step, one worker
 at a time; and jobs over several nodes that lose whole ones, killed or cut off (node_loss.py). Each harm waits until the
 spare is ready and the machine quiet. Every job is compared, bit for bit, with an undisturbed run of the same script.
-What the clock measures: keepstep.cli.reports, kill_to_next_new_step_s. Every job forks its workers from one process
+What the clock measures: keepstep.client.step_reports, kill_to_next_new_step_s. Every job forks its workers from one process
 that has imported torch (`--preload`): a spare has imported it anyway when it is ready, so only the waits get shorter.
 """
 
@@ -28,10 +28,10 @@ from imported_once import imported_once
 from node_loss import CUTS, NODES, CutOff, Killed, lose_nodes, nodes_job
 from permit import permit_steps
 
-from keepstep.cli.cluster import Cluster
-from keepstep.cli.jobs import Harm, JobFailed, LaunchedJob
-from keepstep.cli.reports import Reports, compare, kill_to_next_new_step_s, recomputation
-from keepstep.cli.wires import Network, NoNetworksError, network
+from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
+from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob
+from tests.support.cluster import Cluster
+from tests.support.network import Network, NoNetworksError, network
 
 JOB = Path(__file__).resolve().parent / "recovery_job.py"
 BURST_STEPS = {"ddp": 45, "hsdp": 21}

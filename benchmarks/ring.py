@@ -12,7 +12,7 @@ from statistics import median
 
 from common import Options, conclude, start, table
 
-from keepstep.wire.ring import CODES, GroupRing, Ring
+from keepstep.wire.flight_recorder import CODES, GroupRing, Ring
 
 CALLS = 20_000
 

@@ -24,7 +24,7 @@ from common import Options, conclude, start, table
 from keepstep.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
 from keepstep.transfer.buffers import view
 from keepstep.transfer.checksum import checksum
-from keepstep.transfer.link import CHUNK_BYTES
+from keepstep.transfer.protocol import CHUNK_BYTES
 
 TOKEN = "benchmark"
 KEY = "state"

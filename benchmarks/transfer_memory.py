@@ -70,8 +70,8 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
     import torch
     import torch.distributed as dist
 
-    from keepstep.trainer.adapters.fingerprint import digest
-    from keepstep.trainer.device_transfer import chunk_checksum
+    from keepstep.trainer.recovery.device_transfer import chunk_checksum
+    from keepstep.trainer.state.fingerprint import digest
     from keepstep.transfer import Manifest, StateServer, TensorSpec, receive
     from keepstep.transfer.device_copy import DeviceCopy
     from keepstep.transfer.staging import Landing, outgoing

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.distribution import by_length, scheduler
-from tests.thrift.commands import Handed
-from tests.thrift.importing import shared
-from tests.thrift.nursery import SCRIPTS
+from tests.prefork.commands import Handed
+from tests.prefork.importing import shared
+from tests.prefork.workers import SCRIPTS
+from tests.support.distribution import by_length, scheduler
 
 settings.register_profile(
     "keepstep", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
@@ -43,7 +43,7 @@ def _no_outer_job() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def _thrift() -> None:
-    """The processes that tests start load tests/thrift/sitecustomize.py."""
+    """The processes that tests start load tests/prefork/sitecustomize.py."""
     paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     os.environ["PYTHONPATH"] = os.pathsep.join([path for path in paths if path and path != THRIFT] + [THRIFT])
 
@@ -58,7 +58,7 @@ def of_session(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def nursery(of_session: Path) -> Iterator[None]:
     """Jobs run with --preload, their fork servers come from one process, and `keepstep` commands from another: see
-    tests/thrift/nursery.py and commands.py.
+    tests/prefork/workers.py and commands.py.
 
     KEEPSTEP_TEST_PRELOAD=0: every process imports for itself what it needs.
     """
@@ -70,8 +70,8 @@ def nursery(of_session: Path) -> Iterator[None]:
     with (
         shared(
             folder,
-            ("tests.thrift.nursery", str(workers), "torch"),
-            ("tests.thrift.commands", str(commands)),
+            ("tests.prefork.workers", str(workers), "torch"),
+            ("tests.prefork.commands", str(commands)),
         ),
         pytest.MonkeyPatch.context() as patch,
     ):

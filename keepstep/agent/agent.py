@@ -13,33 +13,33 @@ import os
 import signal
 from typing import Any
 
-from keepstep.agent import cleanup, procfs
-from keepstep.agent.adoption import Succession
-from keepstep.agent.announcements import Announcements
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.connection import AnotherProtocolError, ControllerConnection
-from keepstep.agent.deputy import DeputyDesk
-from keepstep.agent.desk import Desk
+from keepstep.agent.control.client import AnotherProtocolError, ControllerConnection
+from keepstep.agent.control.failover import DeputyDesk
+from keepstep.agent.control.outbox import Said
+from keepstep.agent.control.rpc import Questions
+from keepstep.agent.diagnostics.incident_dump import Witness
 from keepstep.agent.draining import Draining
-from keepstep.agent.fills import Fills
-from keepstep.agent.folders import Folders
-from keepstep.agent.health import News, watch_health
-from keepstep.agent.measuring import Measuring
+from keepstep.agent.logs.console import Shown
 from keepstep.agent.metrics import metrics_of
-from keepstep.agent.peers import Peers
-from keepstep.agent.questions import Questions
-from keepstep.agent.said import Said
-from keepstep.agent.shown import Shown
-from keepstep.agent.socket import WorkerSocket
-from keepstep.agent.store import GenerationStore
-from keepstep.agent.suspects import Suspects
+from keepstep.agent.peers.bandwidth import Measuring
+from keepstep.agent.peers.service import Peers
+from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.tasks import Tasks
-from keepstep.agent.vitals import Vitals
-from keepstep.agent.witness import Witness
-from keepstep.agent.workers import Worker, Workers
+from keepstep.agent.watchdog.health import News, watch_health
+from keepstep.agent.watchdog.sampler import Vitals
+from keepstep.agent.watchdog.suspects import Suspects
+from keepstep.agent.workers import cleanup, procfs
+from keepstep.agent.workers.adoption import Succession
+from keepstep.agent.workers.backfill import Fills
+from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.agent.workers.runtime_dirs import Folders
+from keepstep.agent.workers.server import WorkerSocket
+from keepstep.agent.workers.service import Desk
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
-from keepstep.core.agent import Suspicion
+from keepstep.core.detection.hangs import Suspicion
 from keepstep.core.events import Event, UsageRefused, WorkerExited
 from keepstep.core.process_status import say_status
 from keepstep.errors import ProtectionError, UsageError, WireError

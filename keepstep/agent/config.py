@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from keepstep.agent.health import HealthWatch
 from keepstep.agent.metrics_listener import MetricsAddress
-from keepstep.core.agent import VitalsConfig
+from keepstep.agent.watchdog.health import HealthWatch
+from keepstep.core.detection.hangs import VitalsConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import JobSpec
@@ -47,7 +47,7 @@ class AgentConfig:
     `working_dir`: where workers start; None takes the job's own. `tls`: None for plain connections.
     `metrics`: where Prometheus may ask; None: nowhere. `health`: what watches the machine; None: nothing.
     `say(text, level)`: one line for people. `host_controller(folder)`: go on with the job as its controller, from what
-    `keepstep.agent.deputy` has laid there; None: this node cannot.
+    `keepstep.agent.control.failover` has laid there; None: this node cannot.
     """
 
     controller_url: str

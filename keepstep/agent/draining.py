@@ -9,9 +9,9 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from keepstep.agent.announcements import Announcements
-from keepstep.agent.workers import Workers
-from keepstep.core.move_events import LeaveAnnounced
+from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.pool import Workers
+from keepstep.core.events import LeaveAnnounced
 from keepstep.core.timeouts import DRAIN
 
 LOOK_S = 0.05

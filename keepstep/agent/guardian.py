@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import keepstep
-from keepstep.agent import cleanup
+from keepstep.agent.workers import cleanup
 
 END_DEADLINE_S = 5.0
 

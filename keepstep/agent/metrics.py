@@ -14,13 +14,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from keepstep import __version__
-from keepstep.agent import procfs
-from keepstep.agent.announcements import Announcements
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.connection import ControllerConnection
+from keepstep.agent.control.client import ControllerConnection
 from keepstep.agent.metrics_listener import MetricsListener
-from keepstep.agent.page_claims import phase_name
-from keepstep.agent.workers import Worker, Workers
+from keepstep.agent.workers import procfs
+from keepstep.agent.workers.counters import phase_name
+from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.pool import Worker, Workers
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

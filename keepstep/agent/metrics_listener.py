@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.errors import UsageError
-from keepstep.wire.tokens import read_token, same_token
+from keepstep.wire.auth import read_token, same_token
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_REQUEST_BYTES = 16 << 10

@@ -127,7 +127,7 @@ def run(arguments: Sequence[str]) -> int:
     except PermissionError as error:
         if not isinstance(error.filename, str):
             raise
-        from keepstep.controller.rundir import NotForYou
+        from keepstep.ledger.rundir import NotForYou
 
         return _fail(str(NotForYou(Path(error.filename))), EXIT_USAGE)
     except Exception as error:

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.core.health_events import OTHERS, SEVERITIES, UNKNOWN, HealthSeen, SignalSeen
-from keepstep.core.policy_outlook import decided, outlook
-from keepstep.core.policy_rules import ANY, Policy
-from keepstep.core.stragglers import Stragglers
+from keepstep.core.detection.stragglers import Stragglers
+from keepstep.core.events import OTHERS, SEVERITIES, UNKNOWN, HealthSeen, SignalSeen
+from keepstep.core.policy.explain import decided, outlook
+from keepstep.core.policy.rules import ANY, Policy
 from keepstep.errors import WireError
 
 MAX_READINGS = 1024  # per node

@@ -23,13 +23,13 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from keepstep import __version__
-from keepstep.controller.incidents import PHASES
 from keepstep.core import actions as act
 from keepstep.core import events as evt
-from keepstep.core.incident import CAUSES, RESOLUTIONS
+from keepstep.core.state.incident import CAUSES, RESOLUTIONS
+from keepstep.ledger.incidents import PHASES
 
 if TYPE_CHECKING:
-    from keepstep.controller.ledger import Ledger
+    from keepstep.ledger.store import Ledger
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 JOB_STATES = ("setup", "running", "recovering", "migrating", "waiting", "finished", "failed")

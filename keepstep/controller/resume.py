@@ -11,12 +11,12 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.controller.ledger import Entry, Ledger
-from keepstep.controller.rundir import RunDirectory, write_private
 from keepstep.core.actions import Persist
-from keepstep.core.job import JobMachine
-from keepstep.core.job_config import JobConfig
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
+from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.ledger.store import Entry, Ledger
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.replica_events import KeepPerRank
+from keepstep.core.events import KeepPerRank
 from keepstep.core.types import Generation
 
 

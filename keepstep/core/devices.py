@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.core.health_events import OTHERS, UNKNOWN
+from keepstep.core.events import OTHERS, UNKNOWN
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,6 +1,20 @@
 """What the job's controller is told: past-tense facts, each stamped by the caller's clock.
 
 `JobMachine.step(event, now_s)` takes exactly these. The shells and the simulator make them.
+
+What the job's controller is told about fill jobs: low-priority commands that use slots of idle spares.
+
+What the job's controller is told about health: one signal of one source about one node or one of its slots.
+
+What the job's controller is told about planned moves: what people ask for, what source and target report.
+
+Messages about the comparison of replicas and the exactness of a recovery.
+
+What the job's controller is told when a script comes to an end that training has not reached.
+
+What the job's controller is told about machines that it borrows: what each step of it came to.
+
+What the job's controller is told about agents that are connected and say nothing: the SilenceWatch makes them.
 """
 
 from __future__ import annotations
@@ -9,14 +23,281 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.borrow_events import BorrowEvent
-from keepstep.core.fill_events import FillEvent
-from keepstep.core.health_events import SignalSeen
-from keepstep.core.move_events import MoveEvent
-from keepstep.core.replica_events import ReplicaEvent
-from keepstep.core.script_events import ScriptEnded
-from keepstep.core.silence_events import AgentDoubted, AgentHeard, AgentSilent
 from keepstep.core.types import StatePart
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FillAdded:
+    """Somebody queues a command. `directory`: where it is started; `priority`: higher ones first, and evicted last."""
+
+    command: tuple[str, ...]
+    directory: str
+    priority: int = 0
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FillRemoved:
+    """Somebody takes a fill job back, queued or running."""
+
+    fill: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FillEnded:
+    """No process of a fill job's run is left on its node. `status` as in subprocess; None: nobody knows.
+
+    `detail`: why it could not be started. `waited_s`: from the order to leave until nothing was left; 0
+    when it ended by itself.
+    """
+
+    fill: int
+    run: int
+    status: int | None
+    detail: str = ""
+    waited_s: float = 0.0
+
+
+FillEvent = FillAdded | FillRemoved | FillEnded
+
+
+SEVERITIES = ("info", "warn", "critical")
+# The fields of a signal by their kind, for whoever reads one from JSON.
+TEXTS = ("node", "source", "kind", "severity", "device", "detail", "whose")
+WHOLE = ("slot", "code")
+NUMBERS = ("value", "limit", "age_s")
+FLAGS = ("counter",)
+# Whose device it is, where it is not the job's own.
+OTHERS = "others"  # no slot uses it: it is shown, and nothing follows
+UNKNOWN = "unknown"  # it cannot be told: people are, and no rank is touched
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SignalSeen:
+    """A source on `node` saw something; what follows is the policy's decision.
+
+    `source`: nvml, kernel, prometheus, infiniband, host, slurm, kubernetes, report or straggler. `kind`: what, in
+    the source's vocabulary ("xid", "temperature", "ecc_volatile", ...). `slot`: the slot that it concerns; None:
+    the whole node. `device`: how the source calls it ("gpu3", "mlx5_0/1"). `value`, `limit`: in the kind's
+    base unit, where there are such; `code`: an Xid or the like. `age_s`: how long ago it was seen. `whose`: "" for
+    the job's own, OTHERS or UNKNOWN. `counter`: the value only rises; that it stands still says nothing against a rise
+    before.
+    """
+
+    node: str
+    source: str
+    kind: str
+    severity: str
+    slot: int | None = None
+    device: str = ""
+    value: float | None = None
+    limit: float | None = None
+    code: int | None = None
+    detail: str = ""
+    age_s: float = 0.0
+    whose: str = ""
+    counter: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComputeTimed:
+    """How long `rank` itself computed in its newest steps, without waiting for others.
+
+    `steps`: how many its worker has ended; `window`: over how many of them median and scatter (a robust standard
+    deviation) were taken.
+    """
+
+    rank: int
+    slot: int
+    steps: int
+    window: int
+    compute_s: float
+    scatter_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HealthSeen:
+    """What the sources of one node read lately. Readings of severity "info" are shown, not judged.
+
+    `timed`: its ranks, whom the controller compares with those of other nodes.
+    """
+
+    node: str
+    signals: tuple[SignalSeen, ...] = ()
+    timed: tuple[ComputeTimed, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveRequested:
+    """Somebody wants a rank moved to another worker, live. `to`: its node ("": wherever is best)."""
+
+    rank: int
+    to: str = ""
+    reason: str = ""
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrainRequested:
+    """Somebody wants every rank of a node moved away, and nothing new there."""
+
+    node: str
+    reason: str = ""
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UndrainRequested:
+    """A drained node may be used again."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaveAnnounced:
+    """A node's agent was told to end, and lives a little longer: its ranks are to go elsewhere first."""
+
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LendReady:
+    """A source can be copied from at `address`, by worker `target` (answer to `Lend`)."""
+
+    worker: int
+    target: int
+    address: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveReady:
+    """A target is built as its rank (answer to `Prepare`). It copied the source's state of some step once.
+
+    `fits`: the copy was complete before that step ended; else the state is copied when all have switched. Said again
+    when the copy for the switch, for which the source waits a moment, went otherwise.
+    """
+
+    worker: int
+    rank: int
+    bytes: int = 0
+    seconds: float = 0.0
+    fits: bool = True
+
+
+MoveEvent = MoveRequested | DrainRequested | UndrainRequested | LeaveAnnounced | LendReady | MoveReady
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaChecked:
+    """Checksums of part of a rank's state after `step` updates, encoded by `replica_comparison.encode`."""
+
+    worker: int
+    step: int
+    lineage: str
+    table: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourcesDiverged:
+    """A replacement found that its sources differ in `names`.
+
+    `outvoted` lists the workers that differ from the majority. It is empty if there is no majority.
+    """
+
+    worker: int
+    step: int
+    names: tuple[str, ...]
+    sources: tuple[int, ...]
+    outvoted: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryInexact:
+    """A worker cannot establish that the recovery into `generation` was bit-exact."""
+
+    worker: int
+    generation: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeepPerRank:
+    """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
+
+    worker: int
+    names: tuple[str, ...]
+
+
+ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
+REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptEnded:
+    """A member's interpreter ends by itself before the last gate: `sys.exit`, or the script's last line.
+
+    With which status nobody knows yet; `WorkerExited` follows, and has it. `refusal`: what is wrong with an end here when
+    that status is 0. `step`: how many steps its worker has committed; `published`: how many all ranks hold.
+    """
+
+    worker: int
+    refusal: str = ""
+    step: int = 0
+    published: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LenderFound:
+    """Which machine would be given, and the job that runs there ("": it is idle). No `machine`: `detail` says why."""
+
+    number: int
+    job: str = ""
+    machine: str = ""
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineTaken:
+    """The job was sent back and an agent started as `agent_job`; or not, and `detail` says why."""
+
+    number: int
+    agent_job: str = ""
+    detail: str = ""
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineReturned:
+    """The job may run again; or not, and `detail` says why."""
+
+    number: int
+    detail: str = ""
+
+
+BorrowEvent = LenderFound | MachineTaken | MachineReturned
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentDoubted:
+    """A connected agent will soon count as silent, unless it speaks: time to ask others about it."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentSilent:
+    """No word from a connected agent for `silent_s` seconds, more than its heartbeats explain."""
+
+    node: str
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentHeard:
+    """An agent that was silent spoke again, on the same connection."""
+
+    node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from keepstep.core.devices import Card, slot_of
-from keepstep.core.health_events import OTHERS, SignalSeen
+from keepstep.core.events import OTHERS, SignalSeen
 
 
 class NotHereError(Exception):

@@ -9,8 +9,8 @@ import sys
 import time
 
 from keepstep.errors import InvariantError
+from keepstep.sim.fleet import Month, MonthCluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.month import Month, MonthCluster
 from keepstep.sim.rates import DAY_S
 from keepstep.sim.run import run_seed, sweep
 

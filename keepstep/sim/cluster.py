@@ -30,7 +30,9 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events import (
     AgentDisconnected,
+    AgentDoubted,
     AgentJoined,
+    AgentSilent,
     Event,
     ProbeAnswered,
     Resumed,
@@ -38,19 +40,18 @@ from keepstep.core.events import (
     WorkerExited,
     WorkerSuspected,
 )
-from keepstep.core.generations import generation_from_body
-from keepstep.core.job import JobConfig, JobMachine
-from keepstep.core.silence_events import AgentDoubted, AgentSilent
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Generation
-from keepstep.core.worker import WorkerMachine
-from keepstep.sim.agenda import Agenda, Channel
-from keepstep.sim.fills import Fills
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.sim.backfill import Fills
+from keepstep.sim.collectives import Room
+from keepstep.sim.event_queue import Agenda, Channel
+from keepstep.sim.faults import befall, on_cue
 from keepstep.sim.invariants import Invariants, Violation
-from keepstep.sim.mishaps import befall, on_cue
-from keepstep.sim.moves import ask_for_moves, take_order
+from keepstep.sim.migration import ask_for_moves, take_order
 from keepstep.sim.nodes import Reach, answer_probe, joined, page_published, parked_again
-from keepstep.sim.room import Room
-from keepstep.sim.story import Story
+from keepstep.sim.scenario import Story
 from keepstep.sim.virtual_worker import VirtualWorker
 
 PATIENCE_S = 3000.0

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from keepstep.core.types import Attempt, Generation, Lineage, Verdict
-from keepstep.core.worker_phase import WorkerPhase
+from keepstep.core.worker.phase import WorkerPhase
 
 if TYPE_CHECKING:
     from keepstep.sim.virtual_worker import VirtualWorker

@@ -9,11 +9,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from keepstep.core.actions import Probe
-from keepstep.core.events import AgentDisconnected, AgentJoined, ProbeAnswered, WorkerParked
-from keepstep.core.silence import ASKING_S
-from keepstep.core.silence_events import AgentDoubted, AgentSilent
-from keepstep.core.worker_phase import WorkerPhase
-from keepstep.sim.agenda import Channel
+from keepstep.core.detection.heartbeats import ASKING_S
+from keepstep.core.events import (
+    AgentDisconnected,
+    AgentDoubted,
+    AgentJoined,
+    AgentSilent,
+    ProbeAnswered,
+    WorkerParked,
+)
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim.event_queue import Channel
 
 if TYPE_CHECKING:
     from keepstep.sim.cluster import Cluster

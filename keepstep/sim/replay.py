@@ -11,16 +11,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from keepstep.core.accounting.classify import Recorded, classify
+from keepstep.core.accounting.guarantee import Failure as Counted
+from keepstep.core.accounting.guarantee import Tally
+from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.core.actions import Action, Persist
 from keepstep.core.events import FingerprintTaken, Resumed, VerdictReached
-from keepstep.core.failures import Recorded, classify
-from keepstep.core.guarantee import Failure as Counted
-from keepstep.core.guarantee import Tally
-from keepstep.core.job_history import JobHistory, Line, read_history
-from keepstep.core.together import joined
+from keepstep.core.job.batching import joined
 from keepstep.core.types import Course, Generation, Verdict
+from keepstep.sim.fleet import SETTLE_S, Month, MonthCluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.month import SETTLE_S, Month, MonthCluster
 from keepstep.sim.trace import Failure
 
 HOUR_S = 3600.0

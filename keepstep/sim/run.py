@@ -11,12 +11,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.core.job import JobMachine
-from keepstep.core.worker import WorkerMachine
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import InvariantError
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.story import story_of
+from keepstep.sim.scenario import story_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,8 +18,7 @@ from keepstep.core.events import (
     WorkerParked,
 )
 from keepstep.core.types import Course, Generation
-from keepstep.core.worker import WorkerMachine
-from keepstep.core.worker_events import (
+from keepstep.core.worker.events import (
     ApplyUpdate,
     BlockEnded,
     CastVote,
@@ -46,12 +45,13 @@ from keepstep.core.worker_events import (
     VotesCounted,
     WorkerEvent,
 )
-from keepstep.core.worker_phase import WorkerPhase
-from keepstep.sim.agenda import Channel
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim.collectives import Room
+from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Content
-from keepstep.sim.moves import Following, Lending
+from keepstep.sim.migration import Following, Lending
 from keepstep.sim.nodes import page_published
-from keepstep.sim.room import Room
 
 if TYPE_CHECKING:
     from keepstep.sim.cluster import Cluster

@@ -15,34 +15,36 @@ import torch.distributed as dist
 
 from keepstep.core.events import WorkerParked
 from keepstep.core.types import Generation
-from keepstep.core.worker_events import Connect, Connected
+from keepstep.core.worker.events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
-from keepstep.trainer import devices, nccl, niceness, output, plain
-from keepstep.trainer.adapters.loader_workers import keep_belongings
-from keepstep.trainer.adapters.pipelines import begin_every_step_clean
-from keepstep.trainer.adapters.wrappers import note_new_ones
-from keepstep.trainer.checks import LAST_REJECTED_STEP
-from keepstep.trainer.elastic import BACKEND_NAME, register
-from keepstep.trainer.ends import EXIT_UNWOUND, Ends, decides_on_rubbish
-from keepstep.trainer.error_origin import caller_location
-from keepstep.trainer.groups import Place
-from keepstep.trainer.journal import Journal
-from keepstep.trainer.link import Identity
-from keepstep.trainer.loaders.factory import cursor_for
-from keepstep.trainer.loop import Loop
-from keepstep.trainer.promotion import Promotion, fetch_journal, tell_journal
-from keepstep.trainer.rank_environment import enter_init, set_rank_environment
-from keepstep.trainer.record import check_per_rank
-from keepstep.trainer.recovery import connect_group, meet, open_fabric
-from keepstep.trainer.reports import Reports
-from keepstep.trainer.session import Session
+from keepstep.trainer import passthrough
+from keepstep.trainer.cuda import nccl
+from keepstep.trainer.data.factory import cursor_for
+from keepstep.trainer.data.loader_workers import keep_belongings
+from keepstep.trainer.distributed.process_group import BACKEND_NAME, register
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.distributed.replay_log import Journal
+from keepstep.trainer.loop.loop import Loop
+from keepstep.trainer.loop.reports import Reports
+from keepstep.trainer.loop.unmanaged import UnmanagedUpdates, track_joins
+from keepstep.trainer.parallel.pipelines import begin_every_step_clean
+from keepstep.trainer.parallel.wrappers import note_new_ones
+from keepstep.trainer.rank_state.recorder import check_per_rank
+from keepstep.trainer.recovery.promotion import Promotion, fetch_journal, tell_journal
+from keepstep.trainer.recovery.recovery import connect_group, meet, open_fabric
+from keepstep.trainer.runtime import devices, output, priority
+from keepstep.trainer.runtime.agent_client import Identity
+from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
+from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
+from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.shutdown import EXIT_UNWOUND, Ends, decides_on_rubbish
+from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
-from keepstep.trainer.timeouts import timeout_s
-from keepstep.trainer.torch_pieces import NCCL, supports_hot_spares, unavailable
-from keepstep.trainer.unmanaged import UnmanagedUpdates, track_joins
-from keepstep.trainer.unnamed import notice_schedulers
+from keepstep.trainer.torch_compat import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unregistered.watch import watch_unregistered
-from keepstep.wire.page import Phase
+from keepstep.trainer.validation.update_inputs import notice_schedulers
+from keepstep.wire.shared_memory import Phase
 
 SPAWNED = (
     "keepstep.init() in a process that multiprocessing has started (a DataLoader's worker, by `spawn`), which goes through the "
@@ -86,11 +88,11 @@ def init(
     backend = devices.resolve_backend(backend)
     if disabled or not launched:
         devices.select_cuda_device(backend)
-        plain.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
+        passthrough.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
         _current = Run(None, None, None)
         return _current
     if "nccl" in (backend or "") and (reason := unavailable(NCCL)):
-        from keepstep.trainer import unprotected as fallback
+        from keepstep.trainer import fallback
 
         fallback.REASON = reason
         return cast(Run, fallback.init(backend))
@@ -167,7 +169,7 @@ def _rank_in(session: Session, generation: Generation) -> int:
 
 def _rehearsal_rank(session: Session) -> int:
     if session.prepare is not None:
-        niceness.step_back()
+        priority.step_back()
         return session.prepare.rank
     assert session.standby is not None
     return session.standby.rehearse_rank
@@ -296,7 +298,7 @@ class Run:
 
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None
-    ) -> Iterator[Step] | Iterator[plain.PlainStep]:
+    ) -> Iterator[Step] | Iterator[passthrough.PlainStep]:
         """The training loop: `for step in run.steps(loader, epochs=3)`, or `until=` a number of updates.
 
         Raises UsageError for a loader that cannot be resumed, or a loop without an end.
@@ -310,7 +312,7 @@ class Run:
         self._looped = True
         session = self._session
         if session is None:
-            return iter(plain.PlainLoop(loader, epochs, until))
+            return iter(passthrough.PlainLoop(loader, epochs, until))
         assert self._promotion is not None
         assert self._reports is not None
         assert session.unmanaged is not None
@@ -361,12 +363,12 @@ class Run:
 
     def _unprotected_steps(
         self, loader: Any, epochs: int | None, until: int | None, reason: str
-    ) -> Iterator[plain.PlainStep]:
+    ) -> Iterator[passthrough.PlainStep]:
         assert self._session is not None
         assert self._session.unmanaged is not None
         self._loop = None
         self._session.unmanaged.start_unprotected_loop(reason)
-        return iter(plain.PlainLoop(loader, epochs, until))
+        return iter(passthrough.PlainLoop(loader, epochs, until))
 
     def _close_loop(self) -> None:
         """After a `break`, wait until every rank has left the loop."""

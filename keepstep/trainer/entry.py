@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from keepstep.trainer import torch_pieces
+from keepstep.trainer import torch_compat
 
 
 def load(name: str) -> Any:
     """`init` or `Run`."""
     missing = [
-        piece for piece in torch_pieces.missing() if piece.purpose not in torch_pieces.OPTIONAL_FEATURES
+        piece for piece in torch_compat.missing() if piece.purpose not in torch_compat.OPTIONAL_FEATURES
     ]
     if missing:
-        from keepstep.trainer import unprotected
+        from keepstep.trainer import fallback
 
-        unprotected.REASON = torch_pieces.explain(missing)
-        return getattr(unprotected, name)
+        fallback.REASON = torch_compat.explain(missing)
+        return getattr(fallback, name)
     from keepstep.trainer import api
 
     return getattr(api, name)

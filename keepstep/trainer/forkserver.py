@@ -22,8 +22,8 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
-from keepstep.trainer.forked_end import keep_inherited, work_and_end
-from keepstep.trainer.rank_environment import guard_rank_variables, recording_rank_reads
+from keepstep.trainer.runtime.forked_exit import keep_inherited, work_and_end
+from keepstep.trainer.runtime.rank_environment import guard_rank_variables, recording_rank_reads
 
 MOST_BYTES = 1 << 20  # of an order; the socket's own limit is lower
 OWN = ("keepstep.trainer.api",)  # every script that is protected needs it
@@ -191,7 +191,7 @@ def _cuda_is_initialized() -> bool:
 
 def main(agent: socket.socket, modules: str) -> None:
     """Import, say so, serve; in the child, be the worker."""
-    from keepstep.trainer.spare_start import wait_for_rank  # which imports this module
+    from keepstep.trainer.runtime.spare_start import wait_for_rank  # which imports this module
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
     gc.disable()  # a million objects are made, none of them garbage

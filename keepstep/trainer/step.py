@@ -11,12 +11,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from keepstep.errors import StepInterrupted, UsageError
-from keepstep.trainer.groups import Place
-from keepstep.trainer.leaving import end_forwards
-from keepstep.wire.page import Phase
+from keepstep.trainer.distributed.interrupt import end_forwards
+from keepstep.trainer.distributed.registry import Place
+from keepstep.wire.shared_memory import Phase
 
 if TYPE_CHECKING:
-    from keepstep.trainer.loop import Loop
+    from keepstep.trainer.loop.loop import Loop
 
 
 class Step:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from keepstep.transfer.client import Received, fetch_manifest, receive, tell_source
 from keepstep.transfer.errors import TransferCancelledError, TransferError
 from keepstep.transfer.manifest import Manifest, TensorSpec
-from keepstep.transfer.receive import Received, fetch_manifest, receive, tell_source
 from keepstep.transfer.server import StateServer
 
 __all__ = [

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import torch
 
 from keepstep.transfer.buffers import memory_of
-from keepstep.transfer.link import CHUNK_BYTES
+from keepstep.transfer.protocol import CHUNK_BYTES
 
 BUFFERS = 4
 _POLL_S = 0.00002

@@ -16,9 +16,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.errors import InvariantError, WireError
-from keepstep.transfer import near
+from keepstep.transfer import same_host
 from keepstep.transfer.checksum import checksum
-from keepstep.transfer.link import (
+from keepstep.transfer.manifest import Manifest
+from keepstep.transfer.pinned import Buffer, DeviceBuffer, flat
+from keepstep.transfer.protocol import (
     CHUNK,
     CHUNK_BYTES,
     GREETING_BYTES,
@@ -34,8 +36,6 @@ from keepstep.transfer.link import (
     readable,
     shut,
 )
-from keepstep.transfer.manifest import Manifest
-from keepstep.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.wire.address import format_address
 from keepstep.wire.framing import MAX_FRAME_BYTES
 
@@ -251,7 +251,7 @@ class StateServer:
         else:
             on_host = [buffer for buffer in offer.buffers if isinstance(buffer, memoryview)]
             reader = question.get("near") if len(on_host) == len(offer.buffers) else None
-            self._stream(sock, offer, near.described(on_host, reader))
+            self._stream(sock, offer, same_host.described(on_host, reader))
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """The offer under `key`, once there is one of a step beyond `after`."""

@@ -19,17 +19,14 @@ import typing
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, Union
 
-from keepstep.core import (
-    actions,
-    events,
-    fill_events,
-    health_events,
-    move_events,
-    replica_events,
-    script_events,
-    votes,
-)
+from keepstep.core import actions, events
+from keepstep.core import events as fill_events
+from keepstep.core import events as health_events
+from keepstep.core import events as move_events
+from keepstep.core import events as replica_events
+from keepstep.core import events as script_events
 from keepstep.core import types as nouns
+from keepstep.core.failover import messages as votes
 from keepstep.errors import WireError
 from keepstep.wire import messages
 

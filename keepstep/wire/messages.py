@@ -9,7 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from keepstep.core import events, move_events, replica_events, script_events
+from keepstep.core import events
+from keepstep.core import events as move_events
+from keepstep.core import events as replica_events
+from keepstep.core import events as script_events
 
 PROTOCOL_VERSION = 13
 WHOLE = "whole"  # of a journal: see Fetch
@@ -128,7 +131,7 @@ class Fetched:
 class StoreRequest:
     """One operation on the store. `get`, `wait` and `gather` are answered when the keys exist, or at the timeout.
 
-    `gather`: the values of the key followed by 0, 1, ... `amount` - 1, as `keepstep.wire.parts` packs them. They
+    `gather`: the values of the key followed by 0, 1, ... `amount` - 1, as `keepstep.wire.store_batch` packs them. They
     are written once.
     """
 
@@ -160,7 +163,7 @@ class StoreReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerHello:
-    """Who connects to another node's agent, and for what; it travels inside `keepstep.wire.handshake`.
+    """Who connects to another node's agent, and for what; it travels inside `keepstep.wire.auth`.
 
     `role`: "store" (a worker's generation store), "keep" (a worker's records), "agent" (questions between
     agents). `worker`: -1 for an agent. `to`: the listener's address as the caller was told it: a listener
@@ -330,7 +333,7 @@ class AnnounceChange:
 class Ask:
     """The controller asks an agent for something that people want to see; nothing depends on it.
 
-    `what` names one of the agent's questions (`keepstep.agent.questions`), `about` its arguments. Request 0 is one
+    `what` names one of the agent's questions (`keepstep.agent.control.rpc`), `about` its arguments. Request 0 is one
     that nobody waits for: what the agent does for an answer is wanted, the answer is not sent.
     """
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.browser.chromium import Chromium, program
-from tests.needs import lacking
+from tests.support.needs import lacking
 
 
 @pytest.fixture(scope="session")

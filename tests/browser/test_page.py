@@ -8,7 +8,7 @@ import pytest
 
 from keepstep.cli.main import run
 from tests.browser.chromium import Chromium
-from tests.unit.cli.test_report import run_with_a_kill
+from tests.unit.tools.test_report import run_with_a_kill
 
 # Text against what lies behind it, by the formula of WCAG 2 (1.4.3); below 4.5 it is hard to read.
 FAINT = """(() => {

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.incident_trace import trace
+from keepstep.tools.report.incident_trace import trace
 from tests.browser.chromium import Chromium
-from tests.unit.cli.test_incident_trace import killed, told
+from tests.unit.tools.test_incident_trace import killed, told
 
 LOADED_WITHIN_S = 30.0
 ASK = """(async () => {

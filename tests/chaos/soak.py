@@ -20,14 +20,14 @@ from itertools import islice
 from pathlib import Path
 
 from benchmarks.permit import permit_steps
-from keepstep.cli.jobs import JobFailed, LaunchedJob
-from keepstep.cli.prove_faults import strikes
-from keepstep.cli.reports import Reports, compare, recomputation
-from keepstep.cli.source import NoAnswer, request
-from keepstep.controller.ledger import LedgerReader
-from keepstep.controller.rundir import RunDirectory
-from keepstep.core.policy_rules import Policy
+from keepstep.client.job import NoAnswer, request
+from keepstep.client.step_reports import Reports, compare, recomputation
+from keepstep.core.policy.rules import Policy
 from keepstep.errors import UsageError
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
+from keepstep.tools.local_job import JobFailed, LaunchedJob
+from keepstep.tools.prove.faults import strikes
 from tests.chaos.plan import BURST_STEPS, Blow, JobPlan, Word, draw, plans
 
 SCRIPT = Path(__file__).parent / "job.py"

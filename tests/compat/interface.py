@@ -27,12 +27,12 @@ from typer.main import get_command
 
 import keepstep
 from keepstep.cli import main
-from keepstep.cli.config import SETTINGS
-from keepstep.cli.demo import Outcome
-from keepstep.cli.prove_compare import Difference
-from keepstep.cli.prove_runs import Proof
-from keepstep.controller.api import build_app
-from keepstep.controller.rundir import RunDirectory
+from keepstep.cli.commands.demo import Outcome
+from keepstep.config.settings import SETTINGS
+from keepstep.controller.api.app import build_app
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.tools.prove.compare import Difference
+from keepstep.tools.prove.runs import Proof
 
 TIMEOUT_S = 100
 PYTHON_NAMES = {

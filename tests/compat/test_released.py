@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.cli.reports import read_reports
+from keepstep.client.step_reports import read_reports
 from keepstep.controller import verify_ledger
 from tests.compat import interface
 from tests.compat.interface import cli

@@ -13,8 +13,8 @@ from typing import Any
 
 from tests.integration import jobs
 from tests.integration.jobs import Job
-from tests.integration.moving import HELD, Moving, moving
-from tests.thrift.commands import WITH_TORCH
+from tests.integration.migrating import HELD, Moving, moving
+from tests.prefork.commands import WITH_TORCH
 
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")
 CALL = str(Path(__file__).parent / "scripts" / "call.py")

@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch import nn
 
 import keepstep
-from keepstep.trainer import store
 from keepstep.trainer.cuda.group import NcclGroup
+from keepstep.trainer.distributed import store
 from tests.cuda.lane import Lane
 from tests.integration.jobs import Job
 

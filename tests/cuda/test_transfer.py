@@ -16,14 +16,15 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.core import precopy
+from keepstep.core.scheduling import precopy
 from keepstep.core.timeouts import Workload
-from keepstep.trainer import lending, values
-from keepstep.trainer.adapters.fingerprint import digests
-from keepstep.trainer.adapters.protected import Protected
-from keepstep.trainer.device_transfer import chunk_checksum
-from keepstep.trainer.lending import Keys, Lender
-from keepstep.trainer.offers import sums_of
+from keepstep.trainer.migration import source
+from keepstep.trainer.migration.source import Keys, Lender
+from keepstep.trainer.recovery.device_transfer import chunk_checksum
+from keepstep.trainer.recovery.manifests import sums_of
+from keepstep.trainer.state import serialization
+from keepstep.trainer.state.fingerprint import digests
+from keepstep.trainer.state.registry import Protected
 from keepstep.transfer import TransferCancelledError, device_copy, fetch_manifest, receive
 from keepstep.transfer.device_copy import DeviceCopy
 from keepstep.transfer.nccl_link import NcclLink
@@ -86,7 +87,7 @@ def test_migration_skips_a_precopy_that_cannot_fit(lane: Lane) -> None:
 
 
 def train_with_time_for_a_precopy() -> None:
-    lending.PATIENCE_S = 10.0
+    source.PATIENCE_S = 10.0
     _train()
 
 
@@ -166,7 +167,7 @@ def lend_and_fingerprint() -> None:
     control.configure(copy_ms=5)
     address, key = sent[0].address, Keys(1).state
     manifest = fetch_manifest(address, "token", key, 30.0)
-    assert not values.from_bytes(manifest.values)["skip"]
+    assert not serialization.from_bytes(manifest.values)["skip"]
     copies = {name: one.new_zeros(*one.shape, 2)[..., 0] for name, one in tensors.items()}
     landing = Landing(copies.values())
     receive([address], "token", key, manifest, landing.views, 30.0, threading.Event())

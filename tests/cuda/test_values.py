@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from keepstep.trainer import values
+from keepstep.trainer.state import serialization
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 
@@ -23,10 +23,10 @@ def round_trip() -> None:
     ]
     control.configure(copy_ms=50)
     with control.count() as counted:
-        data = values.to_bytes(tensors)
+        data = serialization.to_bytes(tensors)
     assert (counted.host_copies, counted.synchronizations) == (1, 1), counted
     torch.cuda.set_device(2)
-    for original, restored in zip(tensors, values.from_bytes(data), strict=True):
+    for original, restored in zip(tensors, serialization.from_bytes(data), strict=True):
         assert str(restored.device) == ("cuda:2" if original.is_cuda else "cpu")
         torch.testing.assert_close(restored.cpu(), original.cpu(), rtol=0, atol=0)
 

@@ -29,7 +29,7 @@ from keepstep.core.events import (
 from keepstep.errors import WireError
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, Welcome
-from keepstep.wire.page import Page
+from keepstep.wire.shared_memory import Page
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.cli.reports import Comparison, Final, Reports, compare, read_reports
-from keepstep.controller.ledger import LedgerReader
-from keepstep.controller.rundir import RunDirectory
+from keepstep.client.step_reports import Comparison, Final, Reports, compare, read_reports
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
 
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"
 JOB_TIMEOUT_S = 120.0

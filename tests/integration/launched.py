@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from keepstep.controller.rundir import Address, RunDirectory
+from keepstep.ledger.rundir import Address, RunDirectory
 
 ROOT = Path(__file__).resolve().parents[2]
 FAKE = ROOT / "tests" / "integration" / "fake_worker.py"

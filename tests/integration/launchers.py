@@ -13,11 +13,11 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.cli.processes import workers_of
-from keepstep.cli.reports import Reports, merge, read_reports
-from keepstep.cli.source import status_of
-from keepstep.controller.ledger import LedgerReader
-from keepstep.controller.rundir import RunDirectory
+from keepstep.client.job import status_of
+from keepstep.client.step_reports import Reports, merge, read_reports
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
+from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, SCRIPT, environment
 
 

@@ -6,13 +6,13 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from keepstep.cli import wires
-from keepstep.cli.addresses import Endpoint
-from keepstep.cli.cluster import Cluster, Node
-from keepstep.cli.reports import Comparison, compare
-from keepstep.cli.wires import Network, NoNetworksError
+from keepstep.client.step_reports import Comparison, compare
+from keepstep.config.addresses import Endpoint
 from tests.integration.jobs import SCRIPT, Job
-from tests.needs import lacking
+from tests.support import network as wires
+from tests.support.cluster import Cluster, Node
+from tests.support.needs import lacking
+from tests.support.network import Network, NoNetworksError
 
 # For networks beyond loopback a token must be given. Nothing here is a secret.
 NETWORK = {"KEEPSTEP_JOB_TOKEN": "a-token-of-the-network-tests-only"}

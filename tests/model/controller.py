@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 
-from keepstep.core.generations import planned_generation, succeeding_generation, vacant_ranks
+from keepstep.core.state.generations import planned_generation, succeeding_generation, vacant_ranks
 from keepstep.core.types import Generation
-from keepstep.core.worker_phase import WorkerPhase as P
+from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.workers import Workers
 from tests.model.world import GONE_ON, LEARNT, Entry, Move, State
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from keepstep.core import worker as worker_module
+from keepstep.core.worker import machine as worker_module
 from keepstep.errors import InvariantError
 from tests.model.model import Model
 from tests.model.world import State

@@ -13,12 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from keepstep.core.types import Generation
-from keepstep.core.worker_events import (
-    PlanAnnounced,
-    PlanDue,
-)
-from keepstep.core.worker_phase import MASKED
-from keepstep.core.worker_phase import WorkerPhase as P
+from keepstep.core.worker.events import PlanAnnounced, PlanDue
+from keepstep.core.worker.phase import MASKED
+from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.controller import Controller
 from tests.model.world import LEARNT, Entry, Move, Process, State
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.core.types import Checkpoint, Generation, Vote
-from keepstep.core.worker_events import (
+from keepstep.core.worker.events import (
     ApplyUpdate,
     BlockEnded,
     CastVote,
@@ -26,9 +26,9 @@ from keepstep.core.worker_events import (
     VotesCounted,
     WorkerEvent,
 )
-from keepstep.core.worker_phase import MASKED
-from keepstep.core.worker_phase import WorkerPhase as P
-from tests.model.promises import Promises
+from keepstep.core.worker.phase import MASKED
+from keepstep.core.worker.phase import WorkerPhase as P
+from tests.model.invariants import Promises
 from tests.model.world import Content, Process, State, lineage_of
 
 

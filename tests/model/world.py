@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from keepstep.core.types import Attempt, Generation, Lineage, Vote
-from keepstep.core.worker import WorkerMachine
-from keepstep.core.worker_phase import WorkerPhase
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.phase import WorkerPhase
 
 LEARNT = (WorkerPhase.RUN, WorkerPhase.GATE, WorkerPhase.DONOR)
 GONE_ON = (*LEARNT, WorkerPhase.UPDATE)

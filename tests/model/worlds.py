@@ -7,16 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.types import Course, Verdict, Vote
-from keepstep.core.verdict import course_towards, newest_lineage, verdict
-from keepstep.core.worker import WorkerMachine
-from keepstep.core.worker_events import (
-    BlockEnded,
-    CollectiveFailed,
-    CopyCompleted,
-    CopyStarted,
-    Publish,
-)
-from keepstep.core.worker_phase import WorkerPhase
+from keepstep.core.worker.events import BlockEnded, CollectiveFailed, CopyCompleted, CopyStarted, Publish
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.core.worker.recovery_plan import course_towards, newest_lineage, verdict
 from tests.model.world import Rules, World
 
 QUICK = {

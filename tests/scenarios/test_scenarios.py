@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.stories import FOLDER, STORIES, transcript
+from tests.scenarios.cases import FOLDER, STORIES, transcript
 
 
 @pytest.mark.parametrize("name", STORIES)
 def test_the_story_goes_as_told(name: str) -> None:
     told = (FOLDER / f"{name}.txt").read_text(encoding="utf-8")
     assert transcript(name) == told, (
-        "the story has changed; python -m tests.scenarios.stories --regenerate, then review the diff"
+        "the story has changed; python -m tests.scenarios.cases --regenerate, then review the diff"
     )
 
 

@@ -9,15 +9,16 @@ from random import Random
 
 import pytest
 
-from keepstep.core import recovery, world
-from keepstep.core.health_events import SignalSeen
-from keepstep.core.job import JobMachine
-from keepstep.core.move_facts import POLICY
-from keepstep.core.policy import PolicyBook
-from keepstep.core.policy_rules import DEFAULT_RULES, Policy
+from keepstep.core.events import SignalSeen
+from keepstep.core.job import startup
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.policy.engine import PolicyBook
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy
+from keepstep.core.recovery import rules as recovery
+from keepstep.core.state.migrations import POLICY
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.story import story_of
+from keepstep.sim.scenario import story_of
 
 SEEDS = 200
 CODES = (
@@ -121,6 +122,6 @@ def test_without_its_limit_ranks_would_move_again_and_again(monkeypatch: pytest.
 def test_without_the_slots_that_are_kept_out_some_of_these_jobs_would_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for where in (recovery, world):
+    for where in (recovery, startup):
         monkeypatch.setattr(where, "use_barred_slots", lambda state, missing, whom: None)
     assert any("code 75" in why for _, why in broken(Policy(rules=RULES)))

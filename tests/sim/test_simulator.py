@@ -13,15 +13,15 @@ import pytest
 
 from keepstep.core.actions import Announce, Persist
 from keepstep.core.events import AgentJoined, Complained
-from keepstep.core.fill_facts import FillBook
-from keepstep.core.job import JobMachine
-from keepstep.core.move_facts import Stage
-from keepstep.core.worker import WorkerMachine, WorkerPhase
-from keepstep.core.worker_events import CollectiveFailed, CopyStarted, Interrupted, Publish
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.state.backfill import FillBook
+from keepstep.core.state.migrations import Stage
+from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish
+from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster import Cluster
-from keepstep.sim.month import Month, MonthCluster
+from keepstep.sim.fleet import Month, MonthCluster
 from keepstep.sim.run import run_seed
-from keepstep.sim.story import FAULT_KINDS, NODE_KINDS, story_of
+from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, story_of
 
 SEEDS, PARTS = 10_000, 3  # a part for each process of `make test`: together they take less than a minute
 MUTANT_SEEDS = 2_000

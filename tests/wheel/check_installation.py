@@ -1,6 +1,6 @@
 """`make test-wheel`: real jobs on a wheel installed without extras in a new environment outside the checkout.
 
-Nothing here imports Keepstep or uses tests/thrift. The file's name keeps it out of `make test`.
+Nothing here imports Keepstep or uses tests/prefork. The file's name keeps it out of `make test`.
 """
 
 from __future__ import annotations

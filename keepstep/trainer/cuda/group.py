@@ -21,10 +21,10 @@ import torch.distributed as dist
 
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.journal import outputs_of
+from keepstep.trainer.distributed.replay_log import outputs_of
 
 if TYPE_CHECKING:
-    from keepstep.trainer.nccl import NcclFabric
+    from keepstep.trainer.cuda.nccl import NcclFabric
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from keepstep.core.agent import VitalsConfig
+from keepstep.core.detection.hangs import VitalsConfig
 from keepstep.errors import ProtectionError
+from keepstep.trainer.cuda.nccl import SETUP_TIMEOUT, NcclFabric
 from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.ends import EXIT_UNWOUND
-from keepstep.trainer.nccl import SETUP_TIMEOUT, NcclFabric
-from keepstep.trainer.timeouts import timeout_s
-from keepstep.wire.page import Phase
+from keepstep.trainer.runtime.shutdown import EXIT_UNWOUND
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.wire.shared_memory import Phase
 
 if TYPE_CHECKING:
-    from keepstep.trainer.session import Session
+    from keepstep.trainer.runtime.session import Session
 
 INTERVAL_S = 0.25
 IDLE_S = 1.0  # the device is only queried after the host has made no progress for this long

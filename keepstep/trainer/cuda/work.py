@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 if TYPE_CHECKING:
-    from keepstep.trainer.nccl import NcclFabric
+    from keepstep.trainer.cuda.nccl import NcclFabric
 
 
 class DeviceWork:

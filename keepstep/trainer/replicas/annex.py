@@ -14,14 +14,13 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from keepstep.trainer import values
-from keepstep.trainer.adapters import stateful
-from keepstep.trainer.adapters.protected import Protected
-from keepstep.trainer.adapters.tensors import in_memory_order, local_part
 from keepstep.trainer.replicas.checksums import as_bytes
 from keepstep.trainer.replicas.inventory import Inventory
-from keepstep.trainer.values_format import Segment
-from keepstep.trainer.values_tensors import device_bytes, host_bytes
+from keepstep.trainer.state import serialization, stateful
+from keepstep.trainer.state.registry import Protected
+from keepstep.trainer.state.tensor_bytes import device_bytes, host_bytes
+from keepstep.trainer.state.tensors import in_memory_order, local_part
+from keepstep.trainer.state.value_format import Segment
 
 MAX_OBJECT_BYTES = 16 << 10
 MAX_WHOLE_BYTES = 64 << 10  # of all untrained tensors together; beyond that they are sampled
@@ -148,7 +147,7 @@ class Annex:
 
     def _pack_objects(self) -> dict[str, bytes]:
         self._states = {name: stateful.take(owner) for name, owner in self._tracked.items()}
-        packed = {name: values.to_bytes(state) for name, state in self._states.items()}
+        packed = {name: serialization.to_bytes(state) for name, state in self._states.items()}
         for name in [name for name, data in packed.items() if len(data) > MAX_OBJECT_BYTES]:
             self._too_large.add(name)
             del packed[name], self._tracked[name]
@@ -158,11 +157,11 @@ class Annex:
         reasons = self._protected.inexact_reasons(lasting=True)
         if not (objects or self._sampled or reasons):
             return b""
-        return values.to_bytes([barrier, objects, self._sampled, self._late, reasons])
+        return serialization.to_bytes([barrier, objects, self._sampled, self._late, reasons])
 
     def covered(self, own: bytes) -> set[str]:
         """The names that a snapshot holds completely."""
-        return {*values.from_bytes(own)[1], *self._samples.whole} if own else set()
+        return {*serialization.from_bytes(own)[1], *self._samples.whole} if own else set()
 
     def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
         """Correct state that was copied from a replica with the lost rank's snapshot.
@@ -177,21 +176,21 @@ class Annex:
         """
         if not own:
             return {}
-        barrier, objects, sampled, late, reasons = values.from_bytes(own)
+        barrier, objects, sampled, late, reasons = serialization.from_bytes(own)
         for reason in reasons:
             self._protected.mark_inexact(reason)
         self._late.update(late)
         self._at_barrier = {}
         base_objects, base_sampled = {}, self._samples.take()
         if barrier and base:
-            _, base_objects, base_sampled, _, _ = values.from_bytes(base)
+            _, base_objects, base_sampled, _, _ = serialization.from_bytes(base)
         differed = {}
         for name in objects.keys() - restored:
             if name not in self._objects:
                 differed[name] = False
                 continue
-            state, current = values.from_bytes(objects[name]), stateful.take(self._objects[name])
-            before = values.from_bytes(base_objects[name]) if name in base_objects else current
+            state, current = serialization.from_bytes(objects[name]), stateful.take(self._objects[name])
+            before = serialization.from_bytes(base_objects[name]) if name in base_objects else current
             if not _equal(state, before):
                 stale = late.get(name, set()) if barrier else set()
                 differed[name] = stale.isdisjoint({ANY_KEY, *_changed_keys(before, state)})
@@ -223,4 +222,4 @@ def _changed_keys(first: Any, second: Any) -> set[str]:
 
 
 def _equal(first: Any, second: Any) -> bool:
-    return first is second or values.to_comparable(first) == values.to_comparable(second)
+    return first is second or serialization.to_comparable(first) == serialization.to_comparable(second)

@@ -7,18 +7,18 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from keepstep.core.replica_comparison import Entry, Kind, compare, decode_all, encode, list_names
-from keepstep.core.replica_events import ReplicaChecked, SourcesDiverged
-from keepstep.core.replica_words import numbers
+from keepstep.core.events import ReplicaChecked, SourcesDiverged
+from keepstep.core.replicas.comparison import Entry, Kind, compare, decode_all, encode, list_names
+from keepstep.core.replicas.formatting import numbers
 from keepstep.errors import ProtectionError
 from keepstep.trainer.replicas.annex import Annex
 from keepstep.trainer.replicas.inventory import Inventory
 from keepstep.trainer.replicas.sets import ReplicaSets
 
 if TYPE_CHECKING:
-    from keepstep.trainer.record import Recorder
-    from keepstep.trainer.session import Session
-    from keepstep.trainer.store import AgentStore
+    from keepstep.trainer.distributed.store import AgentStore
+    from keepstep.trainer.rank_state.recorder import Recorder
+    from keepstep.trainer.runtime.session import Session
 
 # The sets are fixed before step 2 commits. Until then a failure restarts all ranks, so none can miss them.
 CONTRIBUTE_STEP, DERIVE_STEP = 1, 2

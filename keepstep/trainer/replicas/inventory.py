@@ -10,13 +10,12 @@ from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from keepstep.core.replica_comparison import Entry, Kind
-from keepstep.trainer import values
-from keepstep.trainer.adapters import stateful
-from keepstep.trainer.adapters.protected import Protected
-from keepstep.trainer.adapters.tensors import in_memory_order, local_part, version
-from keepstep.trainer.adapters.wrappers import find_wrappers, with_built
+from keepstep.core.replicas.comparison import Entry, Kind
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
 from keepstep.trainer.replicas.checksums import checksums, is_plain
+from keepstep.trainer.state import serialization, stateful
+from keepstep.trainer.state.registry import Protected
+from keepstep.trainer.state.tensors import in_memory_order, local_part, version
 
 SAMPLED_ELEMENTS = 64
 
@@ -102,6 +101,6 @@ class Inventory:
         }
         for name, owner in self._protected.objects().items():
             if selected(name):
-                data = values.to_comparable(stateful.take(owner))
+                data = serialization.to_comparable(stateful.take(owner))
                 table[name] = Entry(zlib.crc32(data), len(data), Kind.UNMANAGED)
         return table

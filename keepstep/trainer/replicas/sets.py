@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 import json
 
-from keepstep.core.replica_comparison import ReplicaSet, Table, decode_all, derive_sets, encode
-from keepstep.trainer.store import AgentStore
+from keepstep.core.replicas.comparison import ReplicaSet, Table, decode_all, derive_sets, encode
+from keepstep.trainer.distributed.store import AgentStore
 
 _SETS = "replicas/sets"
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from keepstep.trainer.adapters.protected import Protected
+from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.unregistered import objects
 from keepstep.trainer.unregistered.dataflow import Dataflow, Sources
 from keepstep.trainer.unregistered.objects import Path

@@ -19,7 +19,7 @@ from torch import Generator, Tensor, nn, strided
 from torch.jit import ScriptModule
 from torch.optim import Optimizer
 
-from keepstep.trainer.adapters import rng
+from keepstep.trainer.state import generators
 
 MAX_OBJECTS = 2000
 MAX_ITEMS = 32  # of each container
@@ -124,8 +124,8 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
         return "module", {id(one): (one._version, _sample(one)) for one in tensors if not one.is_inference()}
     if isinstance(value, Generator):
         return "generator", bytes(value.get_state().tolist())
-    if rng.is_generator(value):
-        return "generator", hash(repr(rng.state_of(value)))
+    if generators.is_generator(value):
+        return "generator", hash(repr(generators.state_of(value)))
     if isinstance(value, CONTAINERS):
         return "container", len(value)
     if isinstance(value, io.IOBase) and (value.closed or value.writable()):
@@ -236,7 +236,7 @@ class Walker:
         elif self.is_user_code(kind.__module__) or kind in (SimpleNamespace, argparse.Namespace):
             members = attributes(value)
         elif not kind.__module__.startswith("keepstep."):
-            members = {name: one for name, one in attributes(value).items() if rng.is_generator(one)}
+            members = {name: one for name, one in attributes(value).items() if generators.is_generator(one)}
         for name, member in members.items():
             if not name.startswith("__"):
                 yield path.child(f"[{name}]" if name.isdecimal() else f".{name}", f".{name}"), member

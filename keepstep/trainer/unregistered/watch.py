@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.trainer.unregistered.detector import Detector, Suspect
 
 if TYPE_CHECKING:
-    from keepstep.trainer.session import Session
+    from keepstep.trainer.runtime.session import Session
     from keepstep.trainer.step import Step
 
 FIRST_ITERATIONS = 4

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 SHOW = """
 import os
-from keepstep.trainer.rank_environment import set_rank_environment
+from keepstep.trainer.runtime.rank_environment import set_rank_environment
 set_rank_environment(0)
 print(os.environ["LOCAL_RANK"], os.environ["CUDA_VISIBLE_DEVICES"])
 """

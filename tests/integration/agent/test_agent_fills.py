@@ -11,12 +11,12 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent import cleanup, procfs
 from keepstep.agent.guardian import Guardian
+from keepstep.agent.workers import cleanup, procfs
 from keepstep.core.actions import EndFill, StartFill
-from keepstep.core.fill_events import FillEnded
+from keepstep.core.events import FillEnded
 from keepstep.wire.messages import Stop
-from tests.unit.monitor.test_nvml import compile_library
+from tests.unit.monitor.sources.test_nvml import compile_library
 
 # It takes SIGTERM and uses its grace; beside it live a child that does so later, and a daemon that does not hear it.
 FAMILY = textwrap.dedent("""
@@ -106,7 +106,7 @@ def test_a_stopped_one_is_not_waited_for(node: Any) -> None:
 DRIVER = """
 import os, sys, time
 from pathlib import Path
-from keepstep.agent.device_users import await_cleared
+from keepstep.agent.workers.backfill import await_cleared
 state = Path(os.environ["FAKE_NVML"])
 state.write_text("gpus 2\\n0.process 70\\n1.process 71\\n")
 print(await_cleared("1", {71, 72}, 0.1))

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from keepstep.core.claims import doubt
 from keepstep.core.events import Complained, NodeProgressed, WorkerExited, WorkerSuspected
-from keepstep.wire import page
+from keepstep.core.job.validation import doubt
+from keepstep.wire import shared_memory
 
 pytestmark = pytest.mark.integration
 
@@ -92,7 +92,7 @@ signal.pause()
 
 def test_a_page_that_says_what_cannot_be_is_told_of_its_worker_and_of_nobody_else(node: Any) -> None:
     async def story() -> None:
-        code = PAGE.format(word=page._WORD_PUBLISHED, value=(1 << 53) + 1)
+        code = PAGE.format(word=shared_memory._WORD_PUBLISHED, value=(1 << 53) + 1)
         async with node(code, world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
@@ -108,7 +108,9 @@ def test_a_page_that_says_what_cannot_be_is_told_of_its_worker_and_of_nobody_els
 
 def test_the_death_of_a_worker_whose_page_is_rubbish_is_told(node: Any) -> None:
     async def story() -> None:
-        code = PAGE.format(word=f"{page._WORD_STEP}] = page._words[{page._WORD_PHASE}", value=1 << 60)
+        code = PAGE.format(
+            word=f"{shared_memory._WORD_STEP}] = page._words[{shared_memory._WORD_PHASE}", value=1 << 60
+        )
         async with node(code, world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)

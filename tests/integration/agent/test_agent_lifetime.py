@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent import cleanup
+from keepstep.agent.workers import cleanup
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import Complained, WorkerExited, WorkerParked
 from keepstep.errors import ProtectionError, UsageError

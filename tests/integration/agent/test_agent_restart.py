@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent import cleanup
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig
-from keepstep.controller.agents import LATER
+from keepstep.agent.workers import cleanup
+from keepstep.controller.agents.connection import LATER
 from keepstep.core.actions import KillWorker, StartWorker
 from keepstep.core.events import Resumed, WorkerExited, WorkerParked
 from keepstep.errors import ProtectionError, UsageError
@@ -93,7 +93,7 @@ class Second:
 
     def pids(self) -> dict[int, int]:
         """The workers' processes, by what they were started with."""
-        from keepstep.agent import procfs
+        from keepstep.agent.workers import procfs
 
         return {
             int(procfs.environment(pid)["KEEPSTEP_WORKER"]): pid for pid in cleanup.users_of(self.page_dir)

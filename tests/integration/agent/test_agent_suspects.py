@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep.core.actions import KillWorker
-from keepstep.core.agent import Suspicion, VitalsConfig
+from keepstep.core.detection.hangs import Suspicion, VitalsConfig
 from keepstep.core.events import NodeProgressed, WorkerExited, WorkerSuspected
 
 pytestmark = pytest.mark.integration
@@ -25,7 +25,7 @@ faulthandler.register(STACKS_SIGNAL, file=open(os.environ["KEEPSTEP_STACKS"], "w
 """
 TRAIN = """
 import time, worker_side
-from keepstep.wire.page import Phase
+from keepstep.wire.shared_memory import Phase
 c = worker_side.park()
 p = worker_side.page()
 c.receive()

@@ -16,8 +16,8 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.agent.forkserver import Forks, ForkServer
-from keepstep.agent.process import Process
+from keepstep.agent.workers.forkserver import Forks, ForkServer
+from keepstep.agent.workers.process import Process
 from keepstep.errors import UsageError
 
 LOOK = """

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent import witness
+from keepstep.agent.diagnostics import incident_dump
 from keepstep.core.events import WorkerExited, WorkerSuspected
 from keepstep.wire.messages import Answer, Ask
 
@@ -48,7 +48,7 @@ async def evidence_folders(node: Any, incident: int, victim: int) -> dict[str, l
 def test_each_incident_lists_its_own_victim(
     node: Any, monkeypatch: pytest.MonkeyPatch, write_delay_s: float
 ) -> None:
-    monkeypatch.setattr(witness, "NOTE_DELAY_S", write_delay_s)
+    monkeypatch.setattr(incident_dump, "NOTE_DELAY_S", write_delay_s)
 
     async def scenario() -> None:
         async with node(IDLE) as n:

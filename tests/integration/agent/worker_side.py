@@ -9,7 +9,7 @@ from typing import Any
 from keepstep.core.events import WorkerParked
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Hello, StoreReply, StoreRequest, Welcome
-from keepstep.wire.page import Page
+from keepstep.wire.shared_memory import Page
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 

@@ -18,13 +18,13 @@ from typing import Any
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
-from keepstep.agent import procfs
+from keepstep.agent.workers import procfs
 from keepstep.core.actions import Announce, StartWorker
 from keepstep.core.events import WorkerParked
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
-from keepstep.wire.page import Page
+from keepstep.wire.shared_memory import Page
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent.parent

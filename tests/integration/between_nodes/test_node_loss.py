@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent import procfs
-from keepstep.agent.peer_call import call
-from keepstep.cli.reports import compare, read_reports
+from keepstep.agent.peers.client import call
+from keepstep.agent.workers import procfs
+from keepstep.client.step_reports import compare, read_reports
 from keepstep.core.actions import Release
 from keepstep.core.events import (
     Complained,

@@ -13,10 +13,11 @@ from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import DataLoader
 
 import keepstep
-from keepstep.trainer import rng, values
-from keepstep.trainer.adapters.samplers import set_sampler_rank, sharding_samplers
-from keepstep.trainer.loaders.base import DataCursor
-from keepstep.trainer.loaders.factory import make_cursor
+from keepstep.trainer.data.base import DataCursor
+from keepstep.trainer.data.factory import make_cursor
+from keepstep.trainer.data.samplers import set_sampler_rank, sharding_samplers
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.state import serialization
 
 TABLE = datasets.Dataset.from_dict({"id": range(45)})
 STREAM = TABLE.to_iterable_dataset()
@@ -62,10 +63,10 @@ def resumed_run(name: str, epoch_length: int) -> list[Any]:
     cursor = new_cursor()
     for served in itertools.count():
         if served in (2, epoch_length - 1, epoch_length, epoch_length + 3, 2 * epoch_length):
-            position, generators = values.to_bytes(cursor.state()), rng.capture()
+            position, generators = serialization.to_bytes(cursor.state()), rng.capture()
             cursor.restart()
             cursor = new_cursor()
-            cursor.restore(values.from_bytes(position))
+            cursor.restore(serialization.from_bytes(position))
             rng.restore(generators)
         try:
             seen.append(observe(cursor.deliver(cursor.next_batch())))

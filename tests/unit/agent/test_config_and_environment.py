@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.environment import (
+from keepstep.agent.workers.environment import (
     Place,
     command_line,
     fill_environment,

@@ -10,7 +10,7 @@ import pytest
 from keepstep.agent import metrics_listener
 from keepstep.agent.metrics_listener import MetricsAddress, MetricsListener
 from keepstep.errors import UsageError
-from keepstep.wire.tokens import read_token
+from keepstep.wire.auth import read_token
 
 TOKEN = "the job's own token, long enough"
 

@@ -18,15 +18,15 @@ import pytest
 from matplotlib import pyplot
 
 from keepstep.cli.main import run
-from keepstep.controller.ledger import Ledger
-from keepstep.core import failures
-from keepstep.cost.analysis import count, money
-from keepstep.cost.closed import goodput
-from keepstep.cost.formulas import erlang_b
-from keepstep.cost.inputs import Inputs
-from keepstep.cost.strategies import migration
-from keepstep.cost.tables import FORMULAS
+from keepstep.core.accounting import classify
+from keepstep.ledger.store import Ledger
 from keepstep.sim.trace import SAMPLE_FILE, load, sample
+from keepstep.tools.cost.analysis import count, money
+from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.formulas import erlang_b
+from keepstep.tools.cost.inputs import Inputs
+from keepstep.tools.cost.strategies import migration
+from keepstep.tools.cost.tables import FORMULAS
 
 KEYS = ["checkpoint", "young", "daly", "memory", "drop", "migration"]
 COST = ["cost", "--gpus", "2048", "--failures", "500"]
@@ -363,5 +363,5 @@ def test_what_counts_as_resolved_is_the_guarantees_own_rule(
 ) -> None:
     trace = tmp_path / "trace.csv"
     trace.write_text("time_h,kind,rank\n1,process,0\n")
-    monkeypatch.setattr(failures, "KEPT", ())
+    monkeypatch.setattr(classify, "KEPT", ())
     assert answer(capsys, "simulate", str(trace), "--gpus", "16", "--json")["rate_of_all"] == 0

@@ -165,6 +165,6 @@ def test_a_library_without_its_commands_says_how_to_install_them(
 
 
 def test_torch_is_not_loaded_by_the_launcher_either() -> None:
-    code = "import sys, keepstep.cli.launch; sys.exit('torch' in sys.modules)"
+    code = "import sys, keepstep.launcher.head; sys.exit('torch' in sys.modules)"
     root = Path(__file__).parents[3]
     assert subprocess.run([sys.executable, "-c", code], cwd=root, timeout=60, check=False).returncode == 0

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.cli.policy_file import check_policy, read_policy, write_policy
-from keepstep.cli.policy_hints import idle_rules
-from keepstep.core.policy_rules import DEFAULT_RULES, Act, Policy
+from keepstep.config.policy_file import check_policy, read_policy, write_policy
+from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy
 from keepstep.errors import UsageError
+from keepstep.tools.policy_lint import idle_rules
 
 
 def test_what_show_prints_check_accepts_and_means_the_same(

@@ -12,13 +12,13 @@ from typing import Any
 
 from websockets.asyncio.client import ClientConnection, connect
 
-from keepstep.controller.api import build_app
-from keepstep.controller.ledger import Ledger
-from keepstep.controller.server import Server, bind
-from keepstep.controller.shell import Controller
+from keepstep.controller.api.app import build_app
+from keepstep.controller.api.server import Server, bind
+from keepstep.controller.controller import Controller
 from keepstep.core import actions as act
 from keepstep.core import events as evt
-from keepstep.core.job import JobConfig, JobMachine
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.ledger.store import Ledger
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, JobSpec
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.controller import resume
-from keepstep.controller.ledger import Ledger
-from keepstep.controller.rundir import RunDirectory
 from keepstep.core.actions import Announce, Persist, StartWorker
 from keepstep.core.events import AgentJoined, Ticked, WorkerParked
-from keepstep.core.job import JobMachine
-from keepstep.core.job_config import JobConfig
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import Ledger
 from keepstep.wire.messages import JobSpec
 
 SPEC = JobSpec(

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from keepstep.controller.incidents import IncidentBook
 from keepstep.controller.webhook import MAX_WAITING, Webhook
-from tests.needs import needs
+from keepstep.ledger.incidents import IncidentBook
+from tests.support.needs import needs
 
 SECRET = "a secret of the receiver"
 

@@ -14,6 +14,7 @@ from keepstep.core.events import (
     Complained,
     Progressed,
     Resumed,
+    ScriptEnded,
     ScriptFailed,
     Ticked,
     VerdictReached,
@@ -22,11 +23,9 @@ from keepstep.core.events import (
     WorkerParked,
     WorkerSuspected,
 )
-from keepstep.core.job import JobConfig, JobMachine
-from keepstep.core.script_events import ScriptEnded
+from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.types import Attempt, Generation, Lineage, Vote
-from keepstep.core.worker import WorkerMachine, WorkerPhase
-from keepstep.core.worker_events import (
+from keepstep.core.worker.events import (
     ApplyUpdate,
     BlockEnded,
     CastVote,
@@ -43,6 +42,7 @@ from keepstep.core.worker_events import (
     StepStarted,
     VotesCounted,
 )
+from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 
 any_worker = st.integers(0, 12)
 

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from keepstep.agent.draining import Draining
-from keepstep.cli.config import resolve
+from keepstep.config.settings import resolve
 from keepstep.core.actions import Announce
 from keepstep.core.events import Progressed
-from keepstep.core.precopy import reason_to_skip
+from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
 from keepstep.errors import UsageError
-from keepstep.trainer import timeouts
-from keepstep.wire.page import Page
-from tests.unit.core.jobs import of, training
-from tests.unit.core.test_moves import prepare, ready
+from keepstep.trainer.runtime import timeouts
+from keepstep.wire.shared_memory import Page
+from tests.unit.core.harness import of, training
+from tests.unit.core.scheduling.test_migration import prepare, ready
 
 GB = 10**9
 LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.core.devices import Card, slot_of, visible_devices
-from keepstep.core.health_events import OTHERS, UNKNOWN
+from keepstep.core.events import OTHERS, UNKNOWN
 from keepstep.monitor.gpus import cards
 
 

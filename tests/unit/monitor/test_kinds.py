@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from keepstep.cli.config import SOURCES
-from keepstep.cli.health_sources import CLASSES
-from keepstep.core.policy_rules import ANY, DEFAULT_RULES, Act, Rule
+from keepstep.config.settings import SOURCES
+from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Act, Rule
+from keepstep.launcher.health_sources import CLASSES
 
 OF_THE_NODE = ("host", "infiniband")  # what they see is no slot's
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"

@@ -26,8 +26,8 @@ from keepstep.transfer import (
     receive,
 )
 from keepstep.transfer.buffers import view
-from keepstep.transfer.link import CHUNK_BYTES, greeting
-from tests.thrift.commands import WITH_TORCH
+from keepstep.transfer.protocol import CHUNK_BYTES, greeting
+from tests.prefork.commands import WITH_TORCH
 
 TOKEN, KEY = "secret", "generation 2"
 DYING = Path(__file__).with_name("dying_source.py")

@@ -14,7 +14,7 @@ from keepstep.transfer import (
     TransferError,
     fetch_manifest,
 )
-from keepstep.transfer.link import REQUEST
+from keepstep.transfer.protocol import REQUEST
 from tests.unit.transfer.copies import (
     KEY,
     SIZES,

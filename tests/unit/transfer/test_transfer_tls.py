@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.transfer import TransferCancelledError, TransferError, fetch_manifest
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 from tests.unit.transfer.copies import KEY, SIZES, TOKEN, copy, is_state, make_state, manifest_of, serving
 
 pytestmark = pytest.mark.timeout(60)

@@ -22,16 +22,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from keepstep.core.actions import Announce
-from keepstep.core.claims import doubt
 from keepstep.core.events import Complained, NodeProgressed, WorkerExited, WorkerSuspected
+from keepstep.core.job.validation import doubt
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.transfer import StateServer
 from keepstep.transfer import server as transfer_server
-from keepstep.transfer.link import REQUEST, answer
+from keepstep.transfer.protocol import REQUEST, answer
+from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
 from keepstep.wire.codec import MESSAGE_TYPES, decode, encode
 from keepstep.wire.framing import frame
-from keepstep.wire.keeping import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
 from tests.unit.transfer.copies import KEY, make_state, manifest_of, serving
 

@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.errors import UsageError
 from keepstep.wire.tls import TlsFiles, await_objection, check_files, explain
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import keepstep
-from keepstep.wire.tokens import read_token, same_token
+from keepstep.wire.auth import read_token, same_token
 
 
 def test_a_token_is_itself_alone() -> None:
@@ -19,13 +19,13 @@ def test_a_token_is_itself_alone() -> None:
 @pytest.mark.parametrize(
     ("file", "function"),
     [
-        ("wire/tokens.py", "same_token"),
-        ("wire/handshake.py", "message_of"),
-        ("wire/handshake.py", "hello_of"),
-        ("agent/socket.py", "_refusal"),
-        ("agent/measuring.py", "_serve_one"),
-        ("agent/memory.py", "recall"),
-        ("transfer/link.py", "is_greeting"),
+        ("wire/auth.py", "same_token"),
+        ("wire/auth.py", "message_of"),
+        ("wire/auth.py", "hello_of"),
+        ("agent/workers/server.py", "_refusal"),
+        ("agent/peers/bandwidth.py", "_serve_one"),
+        ("agent/workers/state_file.py", "recall"),
+        ("transfer/protocol.py", "is_greeting"),
     ],
 )
 def test_whoever_judges_a_secret_compares_it_in_constant_time(file: str, function: str) -> None:

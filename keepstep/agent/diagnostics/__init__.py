@@ -1,0 +1,1 @@
+"""Collect stacks, flight recorder entries and host readings for an incident."""

@@ -1,0 +1,1 @@
+"""Store, index, merge and display worker logs."""

@@ -1,0 +1,230 @@
+"""When each piece of a worker's log was written, and which rank it played then: small files beside the log.
+
+The log itself stays as the worker wrote it. `worker-7.stdout.times` holds triples (from, up to, Unix time in
+ns): these bytes were first seen then, at most a poll later than they were written. `worker-7.roles` holds
+one line of JSON whenever the worker starts, is given a rank, loses it, or ends. What a full disk does not take
+is written when there is room again.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import os
+import struct
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from keepstep.agent.logs.files import STREAMS, log_path
+from keepstep.agent.tasks import tick
+from keepstep.core.types import Generation
+
+POLL_INTERVAL_S = 0.2
+_ENTRY = struct.Struct("<QQQ")
+_WORD_BYTES = 8
+_LEAST_TIME_NS = 10**17  # 1973: no log is that long, so a time is known by its size
+
+log = logging.getLogger(__name__)
+
+
+def times_path(run_dir: Path, worker: int, stream: str) -> Path:
+    return log_path(run_dir, worker, stream).with_suffix(f".{stream}.times")
+
+
+def roles_path(run_dir: Path, worker: int) -> Path:
+    return run_dir / "logs" / f"worker-{worker}.roles"
+
+
+@dataclass(slots=True)
+class _Followed:
+    worker: int
+    paths: dict[str, str]  # of its logs
+    seen: dict[str, int] = field(default_factory=dict)  # how long each log is
+    noted: dict[str, int] = field(default_factory=dict)  # up to where its times are written
+    rank: int | None = None
+    generation: int | None = None
+
+
+class LogTimes:
+    """Follows the logs of this node's living workers. `living`: their numbers and slots."""
+
+    def __init__(self, node: str, run_dir: Path, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
+        self._node = node
+        self._run_dir = run_dir
+        self._living = living
+        self._followed: dict[int, _Followed] = {}
+        self._owed: dict[Path, bytes] = {}  # lines of roles that found no room yet
+        self._complained = False
+
+    async def run(self) -> None:
+        """Look at every log, until cancelled."""
+        while True:
+            self.turn()
+            await tick(POLL_INTERVAL_S)
+
+    def turn(self) -> None:
+        """Note what is new now."""
+        for worker, slot in self._living():
+            if worker not in self._followed:
+                self._follow(worker, slot)
+        for followed in self._followed.values():
+            self._note_growth(followed)
+        for path in list(self._owed):
+            self._pay(path)
+
+    def announced(self, generation: Generation) -> None:
+        """Before workers hear of a generation: what they wrote so far belongs to the one before."""
+        self.turn()
+        for followed in self._followed.values():
+            rank = generation.rank_of(followed.worker)
+            if rank is None and followed.rank is None:
+                continue
+            if (rank, generation.number) != (followed.rank, followed.generation):
+                followed.rank, followed.generation = rank, generation.number
+                role = {"event": "plays", "rank": rank, "generation": generation.number}
+                self._note_role(followed, {**role, "fresh": generation.fresh})
+
+    def ended(self, worker: int, how: str) -> None:
+        """Its process is gone: nothing more will come."""
+        followed = self._followed.pop(worker, None)
+        if followed is not None:
+            self._note_growth(followed)
+            self._note_role(followed, {"event": "ended", "how": how})
+
+    def _follow(self, worker: int, slot: int) -> None:
+        followed = self._followed[worker] = _Followed(
+            worker, {stream: str(log_path(self._run_dir, worker, stream)) for stream in STREAMS}
+        )
+        for stream in STREAMS:
+            # After an agent's restart: what was noted before stays, the rest counts from here.
+            times = Times(times_path(self._run_dir, worker, stream))
+            followed.seen[stream] = followed.noted[stream] = times.end()
+            times.close()
+        if _size(str(roles_path(self._run_dir, worker))) == 0:
+            self._note_role(followed, {"event": "starts", "node": self._node, "slot": slot})
+
+    def _note_growth(self, followed: _Followed) -> None:
+        for stream, path in followed.paths.items():
+            size, noted = _size(path), followed.noted[stream]
+            followed.seen[stream] = size
+            if size != noted:
+                entry = _ENTRY.pack(min(noted, size), size, time.time_ns())
+                if self._append(times_path(self._run_dir, followed.worker, stream), entry):
+                    followed.noted[stream] = size
+
+    def _note_role(self, followed: _Followed, role: dict[str, Any]) -> None:
+        role = {"time_ns": time.time_ns(), **role, **followed.seen}
+        path = roles_path(self._run_dir, followed.worker)
+        self._owed[path] = self._owed.get(path, b"") + json.dumps(role).encode() + b"\n"
+        self._pay(path)
+
+    def _pay(self, path: Path) -> None:
+        if self._append(path, self._owed[path]):
+            del self._owed[path]
+
+    def _append(self, path: Path, data: bytes) -> bool:
+        try:
+            _append_whole(path, data)
+        except OSError as error:  # a full disk
+            if not self._complained:
+                self._complained = True
+                log.warning("times of log lines cannot be written: %s", error)
+            return False
+        return True
+
+
+class Times:
+    """The times of one log, looked up by offset or by time without reading the whole index."""
+
+    def __init__(self, path: Path) -> None:
+        self._file: BinaryIO | None = None
+        self._count = 0
+        self._cached: tuple[int, int, int] | None = None  # from, up to, time
+        try:
+            self._file = path.open("rb")
+            self._count = os.fstat(self._file.fileno()).st_size // _ENTRY.size
+        except OSError:
+            return
+        while self._count and self._whole_entry(self._count - 1) is None:
+            self._count -= 1
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def at(self, offset: int) -> int:
+        """When the byte at `offset` was first seen; now, for one that nobody has noted yet."""
+        if self._cached is None or not self._cached[0] <= offset < self._cached[1]:
+            number = self._last(lambda entry: entry[0] <= offset)
+            if number is None:
+                return time.time_ns() if self._count == 0 else self._entry(0)[2]
+            begins, ends, when = self._entry(number)
+            if number + 1 < self._count:
+                ends = self._entry(number + 1)[0]
+            elif offset >= ends:
+                return time.time_ns()
+            self._cached = (begins, ends, when)
+        return self._cached[2]
+
+    def offset_since(self, since_ns: int) -> int:
+        """Where the first piece begins that was seen at `since_ns` or later."""
+        number = self._last(lambda entry: entry[2] < since_ns)
+        following = 0 if number is None else number + 1
+        return self._entry(following)[0] if following < self._count else self.end()
+
+    def end(self) -> int:
+        """Up to where the log has its times."""
+        return self._entry(self._count - 1)[1] if self._count else 0
+
+    def _last(self, fits: Callable[[tuple[int, int, int]], bool]) -> int | None:
+        low, high = 0, self._count
+        while low < high:
+            middle = (low + high) // 2
+            if fits(self._entry(middle)):
+                low = middle + 1
+            else:
+                high = middle
+        return low - 1 if low else None
+
+    def _entry(self, number: int) -> tuple[int, int, int]:
+        found = self._whole_entry(number)
+        assert found is not None  # the last one that counts is whole
+        return found
+
+    def _whole_entry(self, number: int) -> tuple[int, int, int] | None:
+        """The first whole entry from the place of this number on.
+
+        Earlier versions left a torn one where the disk was full, and all that followed lay beside its place. Pages
+        hold whole words, so one is found again by its third word, the only one that can be a time.
+        """
+        assert self._file is not None
+        at = number * _ENTRY.size
+        while len(data := os.pread(self._file.fileno(), _ENTRY.size, at)) == _ENTRY.size:
+            begins, ends, when = _ENTRY.unpack(data)
+            if max(begins, ends) < _LEAST_TIME_NS <= when:
+                return int(begins), int(ends), int(when)
+            at += _WORD_BYTES
+        return None
+
+
+def _append_whole(path: Path, data: bytes) -> None:
+    """All of it or nothing. Raises OSError."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    try:
+        size = os.fstat(descriptor).st_size
+        if os.write(descriptor, data) < len(data):
+            os.ftruncate(descriptor, size)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    finally:
+        os.close(descriptor)
+
+
+def _size(path: str) -> int:
+    try:
+        return os.stat(path).st_size  # many times a second: no Path
+    except OSError:
+        return 0

@@ -1,0 +1,67 @@
+"""The last lines of this node's logs, few enough to be kept elsewhere when the node is gone.
+
+Of the workers that played a rank, and of those that failed before they had one. Secrets are taken out, as from
+evidence: these lines leave the node unasked.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.agent.diagnostics.redact import Redactor
+from keepstep.agent.logs.files import STREAMS, log_path
+from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
+
+MOST_WORKERS = 32  # the newest
+MOST_LINES = 200  # of each stream
+MOST_BYTES = 16 << 10
+MOST_BATCHES = 8
+_LINE_END = re.compile(rb"[\r\n]")  # a progress bar draws for hours without a newline
+
+
+def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
+    """By time; empty when no worker of this node has anything to tell."""
+    found = [number for number in workers_with_logs(run_dir) if _tells(read_roles(run_dir, number), node)]
+    workers = found[-MOST_WORKERS:]
+    cursors = {
+        f"{worker}.{stream}": _begin(log_path(run_dir, worker, stream))
+        for worker in workers
+        for stream in STREAMS
+    }
+    lines: list[Line] = []
+    for _ in range(MOST_BATCHES if workers else 0):  # a worker may write faster than it is read
+        batch = read_batch(run_dir, Query(), cursors, workers)
+        lines += [replace(line, text=redactor.clean_text(line.text)) for line in batch.lines]
+        cursors = batch.cursors
+        if not batch.more:
+            break
+    return lines
+
+
+def _tells(roles: Sequence[Role], node: str) -> bool:
+    """Whether a worker of this node had a rank, or ended otherwise than well."""
+    return any(role.node == node for role in roles) and any(
+        role.rank is not None if role.event == "plays" else role.how not in ("", "exit code 0")
+        for role in roles
+    )
+
+
+def _begin(path: Path) -> int:
+    """Where the last lines begin. One whose beginning is cut stays away: it may begin with half a secret."""
+    try:
+        with path.open("rb") as file:
+            begin = max(0, file.seek(0, os.SEEK_END) - MOST_BYTES)
+            file.seek(begin)
+            data = file.read(MOST_BYTES)
+    except OSError:
+        return 0
+    if begin:
+        first = _LINE_END.search(data)
+        cut = first.end() if first else len(data)
+        begin, data = begin + cut, data[cut:]
+    ends = [found.end() for found in re.finditer(rb"\n", data)]
+    return begin + (ends[-MOST_LINES - 1] if len(ends) > MOST_LINES else 0)

@@ -1,0 +1,105 @@
+"""What an authenticated connection from another node does: a worker's store, a worker's records, an agent's
+question. Frames in, frames out; who may connect was decided before."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.agent.peers.backup_store import KeptRecords
+from keepstep.agent.peers.server import Send
+from keepstep.agent.peers.store import GenerationStore, StoreSession
+from keepstep.errors import WireError
+from keepstep.wire import chunks
+from keepstep.wire.backup_frames import RecordSent, pack_ack, unpack_record
+from keepstep.wire.codec import decode, encode
+from keepstep.wire.messages import PeerFetch, PeerFetched, PeerJournal, PeerWelcome
+
+
+class StoreRole:
+    """A worker of another node connects its groups through this node's store."""
+
+    def __init__(self, store: GenerationStore, send: Send) -> None:
+        self._session = StoreSession(store, lambda reply: send(encode(reply)))
+
+    def received(self, data: bytes) -> None:
+        self._session.received(data)
+
+    def closed(self) -> None:
+        self._session.closed()
+
+
+class KeepRole:
+    """A worker of another node hands over its records, each acknowledged when it is kept.
+
+    A replacement downloads the chunks of a large record over the same kind of connection.
+    """
+
+    def __init__(
+        self,
+        worker: int,
+        kept: KeptRecords,
+        send: Send,
+        doubt: Callable[[int, RecordSent], str | None],
+        find_chunk: Callable[[int, bytes], bytes | None] = lambda rank, digest: None,
+    ) -> None:
+        self._worker = worker
+        self._kept = kept
+        self._send = send
+        self._doubt = doubt
+        self._find_chunk = find_chunk
+        self._last = b""
+        self._staged: set[chunks.Chunk] = set()  # held until the record that lists them arrives
+
+    def received(self, data: bytes) -> None:
+        if data.startswith(chunks.PUT):
+            if (chunk := self._kept.chunks.add(data[1:])) is not None:
+                self._staged.add(chunk)
+        elif data.startswith(chunks.GET):
+            self._send(self._find_chunk(*chunks.unpack_request(data)) or b"")
+        else:
+            self._keep(data)
+            self._staged.clear()
+
+    def _keep(self, data: bytes) -> None:
+        record = unpack_record(data, self._last)
+        reason = self._doubt(self._worker, record)
+        if reason is not None:
+            raise WireError(f"worker {self._worker} sends a record that is not its own: {reason}")
+        self._last = record.payload
+        self._send(pack_ack(record.sequence, self._kept.keep(self._worker, record)))
+
+    def closed(self) -> None:
+        self._staged.clear()
+
+
+class AgentRole:
+    """Another node's agent asks for a record or a journal, hands a journal over, or speaks of the controller."""
+
+    def __init__(
+        self,
+        fetch: Callable[[PeerFetch], PeerFetched],
+        take: Callable[[PeerJournal], None],
+        about_controller: Callable[[Any], Any],
+        node: str,
+        send: Send,
+    ) -> None:
+        self._fetch = fetch
+        self._take = take
+        self._about_controller = about_controller
+        self._node = node
+        self._send = send
+
+    def received(self, data: bytes) -> None:
+        message = decode(data)
+        match message:
+            case PeerFetch():
+                self._send(encode(self._fetch(message)))
+            case PeerJournal():
+                self._take(message)
+                self._send(encode(PeerWelcome(node=self._node)))
+            case _:
+                self._send(encode(self._about_controller(message)))
+
+    def closed(self) -> None:
+        pass

@@ -1,0 +1,1 @@
+"""Sample workers and report those that died, hang or slow down."""

@@ -1,0 +1,188 @@
+"""Looks at this node's workers five times a second: what the kernel and their pages say of them.
+
+It measures and passes on; whether a worker is stopped, hung or only slow is decided in the core.
+
+When a node says how far its workers are: at once at first, later as seldom as the controller asks.
+
+It knows the time and a number of steps; what is said is another's affair.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from keepstep.agent.tasks import tick
+from keepstep.agent.watchdog.timings import INTERVAL_S, LONGEST_S, Timings
+from keepstep.agent.workers import procfs
+from keepstep.agent.workers.counters import lie_of, phase_name, step_of
+from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.core.detection.hangs import Sample, Suspicion, VitalsConfig, VitalsMachine
+from keepstep.core.events import HealthSeen, NodeProgressed
+
+LOOK_S = 0.2  # so often somebody asks whether it is time
+# These are told without delay, however many nodes there are: from then on a rank is replaced and not the world.
+FIRST_STEPS = 3
+
+
+class Pace:
+    """`progress_s`: from one report to the next, at least."""
+
+    def __init__(self) -> None:
+        self.progress_s = LOOK_S
+        self._told_s = 0.0
+
+    def is_due(self, now_s: float, told: int) -> bool:
+        """Whether to report now; then it counts as done. `told`: how many published steps were told last."""
+        early = told < FIRST_STEPS
+        if now_s - self._told_s < (LOOK_S if early else self.progress_s) - LOOK_S / 2:
+            return False
+        # All nodes take the first steps together, and shall not speak all at once ever after.
+        self._told_s = now_s - random.random() * self.progress_s if early else now_s
+        return True
+
+
+# In how many of its reports of steps a node also says how long they took.
+TIMED_ONCE_IN = 6
+
+# How often the workers' other processes are looked for: that reads of every process on the machine.
+KIN_LOOK_S = 1.0
+
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+# How far into a step a phase is; whoever is the least far is waited for. Behind the loop there is one more gate, that of
+# run.finish(): who has not come to it is DONE.
+_ORDER = {"SETUP": 0, "DONE": 1, "BETWEEN": 1, "ASIDE": 1, "STEP": 2, "GATE": 3, "UPDATE": 4, "BLOCK_END": 5}
+
+
+class Vitals:
+    """Samples until cancelled.
+
+    `send` gets NodeProgressed whenever workers got further, as often as `keep_pace` was told at most; `suspect` gets
+    each suspicion once.
+    """
+
+    def __init__(
+        self,
+        workers: Workers,
+        announcements: Announcements,
+        *,
+        node: str,
+        send: Callable[[NodeProgressed | HealthSeen], None],
+        suspect: Callable[[Worker, Suspicion], None],
+        config: VitalsConfig | None = None,
+    ) -> None:
+        self._pace = Pace()
+        self._node = node
+        self._workers = workers
+        self._announcements = announcements
+        self._send = send
+        self._suspect = suspect
+        self._machine = VitalsMachine(config)
+        self._told: dict[int, int] = {}
+        self._told_published = -1
+        self._kin_due_s = 0.0
+        self._timings = Timings(node, announcements.rank_of)
+
+    def set_hang_timeout(self, timeout_s: float | None) -> None:
+        """Apply the job's `--hang-timeout`. None keeps the configured limit."""
+        if timeout_s is not None:
+            self._machine.config = replace(self._machine.config, hang_timeout_s=timeout_s)
+
+    def keep_pace(self, progress_s: float) -> None:
+        """The controller has said how often it wants to hear of our steps. Perhaps it is a new one, that knows of none."""
+        self._told, self._told_published = {}, -1
+        self._pace.progress_s = progress_s
+        self._timings.interval_s = min(LONGEST_S, max(INTERVAL_S, TIMED_ONCE_IN * progress_s))
+
+    async def run(self) -> None:
+        while True:
+            await tick(LOOK_S)
+            now_s = time.monotonic()
+            if self._pace.is_due(now_s, self._told_published):
+                self._tell_progress()
+                if (timed := self._timings.news(self._workers.living(), now_s)) is not None:
+                    self._send(timed)
+            watched = [worker for worker in self._workers.living() if not worker.killed_on_purpose]
+            waited = self._waited_for(watched) | {w.number for w in watched if w.waited_elsewhere}
+            kin_s: Mapping[int, float] = {}
+            if now_s >= self._kin_due_s and (doubted := self._machine.in_doubt(now_s) & waited):
+                self._kin_due_s = now_s + KIN_LOOK_S
+                kin_s = kin_cpu_s({w.pid for w in watched if w.number in doubted})
+            samples = [s for w in watched if (s := sample_worker(w, w.number in waited, kin_s)) is not None]
+            for suspicion in self._machine.step(samples, now_s):
+                worker = self._workers.get(suspicion.worker)
+                assert worker is not None
+                self._suspect(worker, suspicion)
+
+    def _waited_for(self, watched: Iterable[Worker]) -> set[int]:
+        """Members of the newest generation that are less far than another one, among those the least far."""
+        generation = self._announcements.generation
+        members = [w for w in watched if self._announcements.rank_of(w.number) is not None]
+        members = [w for w in members if w.page.generation == generation]
+        if len({w.page.loop_exit_step for w in members}) > 1:
+            # A rank still in the loop may be blocked by one that left it. The controller tells the cases apart.
+            return set()
+        # Counts since a process's start can be compared only among those that started together.
+        comparable = all(self._announcements.since_the_start(w.number) for w in members)
+        far = {
+            w.number: (
+                w.page.step,
+                _ORDER.get(phase_name(w.page), 9),
+                w.page.collectives if comparable else 0,
+            )
+            for w in members
+        }
+        least, most = min(far.values(), default=None), max(far.values(), default=None)
+        return {number for number, point in far.items() if point == least != most}
+
+    def _tell_progress(self) -> None:
+        generation = self._announcements.generation
+        if generation is None:
+            return
+        living = self._workers.living()
+        # A page that has not entered the newest generation counts the steps of the one before.
+        entered = [w for w in living if w.page.generation == generation]
+        steps = {w.number: step for w in entered if (step := step_of(w.page)) is not None}
+        published = self._workers.published()
+        news = {number: step for number, step in steps.items() if self._told.get(number) != step}
+        if news or published != self._told_published:
+            self._told, self._told_published = steps, published
+            self._send(
+                NodeProgressed(node=self._node, generation=generation, published=published, steps=news)
+            )
+
+
+def kin_cpu_s(leaders: set[int]) -> dict[int, float]:
+    """What all other processes in the sessions of these have used, and those of them that ended."""
+    ticks = dict.fromkeys(leaders, 0)
+    for pid in procfs.pids():
+        found = procfs.stat(pid)
+        if found is not None and found.session in leaders:
+            ticks[found.session] += found.children_ticks + (0 if pid == found.session else found.cpu_ticks)
+    return {leader: spent / _TICKS_PER_S for leader, spent in ticks.items()}
+
+
+def sample_worker(worker: Worker, others_wait: bool, kin_s: Mapping[int, float]) -> Sample | None:
+    """Read the counters of a worker. Returns None if its process is gone."""
+    pid = worker.pid
+    found = procfs.stat(pid)
+    if found is None:
+        return None
+    page = worker.page
+    return Sample(
+        worker=worker.number,
+        state=found.state,
+        cpu_s=found.cpu_ticks / _TICKS_PER_S,
+        io_bytes=procfs.io_bytes(pid) or 0,
+        collectives=page.collectives,
+        step=page.step,
+        phase=phase_name(page),
+        phase_age_s=(time.monotonic_ns() - page.phase_since_ns) / 1e9,
+        others_wait=others_wait,
+        kin_cpu_s=kin_s.get(pid),
+        lie=lie_of(page),
+    )

@@ -1,0 +1,96 @@
+"""A living worker is suspected: the controller hears of it at once, the evidence is taken before it is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, Evidence
+from keepstep.agent.watchdog.sampler import sample_worker
+from keepstep.agent.workers.pool import Worker
+from keepstep.core.actions import KillWorker
+from keepstep.core.detection.hangs import STOPPED, Suspicion, has_resumed
+from keepstep.core.events import WorkerSuspected
+
+# A stopped worker's ranks wait already, and its stacks change nothing: the report does not wait for them.
+STOPPED_REPORT_S = 0.05
+# The signal that requests stacks can interrupt a blocking call. The worker gets this long to show that it resumed.
+RESUME_GRACE_S = 0.25
+
+log = logging.getLogger(__name__)
+
+
+class Suspects:
+    """Reports suspicions. `published` reads the newest step that all ranks hold."""
+
+    def __init__(
+        self, evidence: Evidence, published: Callable[[], int], send: Callable[[WorkerSuspected], None]
+    ) -> None:
+        self._evidence = evidence
+        self._published = published
+        self._send = send
+        self._collecting: dict[int, asyncio.Task[None]] = {}
+
+    async def report(self, worker: Worker, suspicion: Suspicion) -> None:
+        """Send WorkerSuspected: for a stopped worker at once, for a hung one with its stacks (2 s at most).
+
+        Nothing is sent if the worker resumes in the meantime.
+        """
+        worker.suspected_since_s = suspicion.since_s
+        facts = {**suspicion.evidence, **self._evidence.at_once(worker, suspicion.reason)}
+        collecting = asyncio.create_task(self._collect(worker, facts))
+        self._collecting[worker.number] = collecting
+        stopped = suspicion.evidence.get("state") == STOPPED
+        await asyncio.wait({collecting}, timeout=STOPPED_REPORT_S if stopped else DEADLINE_S)
+        if not stopped and suspicion.sample is not None:
+            await asyncio.sleep(RESUME_GRACE_S)
+        if not worker.alive:
+            return  # its exit has been reported: a suspicion would come too late
+        sample = sample_worker(worker, others_wait=True, kin_s={})
+        if sample is not None and has_resumed(suspicion, sample):
+            log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
+            collecting.cancel()
+            worker.suspected_since_s = None
+            self._evidence.retract(worker.number)
+            return
+        self._send(
+            WorkerSuspected(
+                worker=worker.number,
+                reason=suspicion.reason,
+                published=self._published(),
+                evidence=dict(facts),
+                first_evidence_s=suspicion.since_s,
+            )
+        )
+
+    async def kill(self, worker: Worker, action: KillWorker) -> None:
+        """End a worker as it was ordered, once the evidence about it is taken (DEADLINE_S at most).
+
+        It is fenced, and nobody waits for its end: its rank is played elsewhere meanwhile.
+        """
+        collecting = self._collecting.pop(worker.number, None)
+        if collecting is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(DEADLINE_S):
+                    await asyncio.wait({collecting})
+                    await self._evidence.devices_read(worker.number)
+            collecting.cancel()
+        worker.killed_on_purpose = True
+        if not await worker.process.end(action.grace_s):
+            log.error("worker %s does not end, not even by SIGKILL: it hangs in the kernel", worker.number)
+
+    def close(self) -> None:
+        """Give up what is still being taken."""
+        self._evidence.close()
+        for collecting in self._collecting.values():
+            collecting.cancel()
+
+    async def _collect(self, worker: Worker, facts: dict[str, Any]) -> None:
+        try:
+            await self._evidence.of_suspect(worker, facts)
+        except OSError as error:  # a full disk must not keep a hung worker alive
+            log.error("the evidence about worker %s is incomplete: %s", worker.number, error)
+            facts["incomplete"] = str(error)

@@ -1,0 +1,173 @@
+"""What a worker is started with: its command line and its environment."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.core.actions import StartFill
+from keepstep.core.devices import visible_devices
+from keepstep.errors import UsageError
+from keepstep.wire.messages import JobSpec
+from keepstep.wire.tls import TlsFiles
+
+# What another launcher around us may have left: a script that reads it early would take a wrong rank.
+_FOREIGN = (
+    "RANK",
+    "GROUP_RANK",
+    "ROLE_RANK",
+    "ROLE_NAME",
+    "ROLE_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "LOCAL_RANK",
+)
+_FOREIGN_PREFIX = "TORCHELASTIC_"
+# A worker has the token as KEEPSTEP_TOKEN; where its launcher had it from is not its affair.
+_LAUNCHERS_OWN = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
+# The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
+_START_SPARE = (
+    "import sys; sys.path.append(sys.path.pop(0)); from keepstep.trainer import spare_start; "
+    "sys.path.insert(0, sys.path.pop()); spare_start.main()"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """Where one worker lives: its number, slot and files. `rank` is None for a spare."""
+
+    worker: int
+    node: str
+    slot: int
+    socket: Path
+    page: Path
+    stacks: Path
+    run_dir: Path
+    rank: int | None = None
+    master_addr: str = ""
+    restart_count: int = 0
+
+
+def command_line(spec: JobSpec) -> list[str]:
+    """The words to execute, by `spec.launch`: script, module (python -m) or program (as it is)."""
+    match spec.launch:
+        case "script":
+            return [sys.executable, "-u", spec.script, *spec.args]
+        case "module":
+            return [sys.executable, "-u", "-m", spec.script, *spec.args]
+        case "program":
+            return [spec.script, *spec.args]
+
+
+def spare_command_line(spec: JobSpec) -> list[str]:
+    """The same for a worker without a rank: see `keepstep.trainer.runtime.spare_start`."""
+    return [sys.executable, "-u", "-c", _START_SPARE, *command_line(spec)]
+
+
+def worker_environment(
+    spec: JobSpec,
+    place: Place,
+    token: str,
+    base: Mapping[str, str] | None = None,
+    *,
+    tls: TlsFiles | None = None,
+) -> dict[str, str]:
+    """The whole environment of a worker. A spare sets its own rank variables when it is promoted."""
+    found = _common_environment(spec, os.environ if base is None else base)
+    found.update(
+        KEEPSTEP_SOCKET=str(place.socket),
+        KEEPSTEP_TOKEN=token,
+        KEEPSTEP_JOB=spec.job,
+        KEEPSTEP_WORKER=str(place.worker),
+        KEEPSTEP_NODE=place.node,
+        KEEPSTEP_SLOT=str(place.slot),
+        KEEPSTEP_PAGE=str(place.page),
+        KEEPSTEP_STACKS=str(place.stacks),
+        KEEPSTEP_RUN_DIR=str(place.run_dir),
+    )
+    _add_torchrun_variables(found, spec, place)
+    if tls is not None:
+        found.update(tls.environment())
+    return found
+
+
+def _add_torchrun_variables(found: dict[str, str], spec: JobSpec, place: Place) -> None:
+    """Those that depend on the launcher's flags come with `spec.env`."""
+    per_node = spec.ranks_per_node or spec.world_size
+    found.update(
+        WORLD_SIZE=str(spec.world_size),
+        ROLE_WORLD_SIZE=str(spec.world_size),
+        GROUP_WORLD_SIZE=str(spec.world_size // per_node),
+        LOCAL_RANK=str(place.slot),
+        # The same on every node, spares' too: a script may cut its mesh by it.
+        LOCAL_WORLD_SIZE=str(per_node),
+        TORCHELASTIC_RESTART_COUNT=str(place.restart_count),
+        TORCHELASTIC_USE_AGENT_STORE="False",  # rank 0 hosts the store at MASTER_ADDR
+        TORCHELASTIC_ERROR_FILE=str(place.run_dir / "logs" / f"worker-{place.worker}.error.json"),
+    )
+    if place.master_addr:
+        found["MASTER_ADDR"] = place.master_addr
+    if place.rank is not None:
+        found.update(RANK=str(place.rank), ROLE_RANK=str(place.rank), GROUP_RANK=str(place.rank // per_node))
+    if "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in found:  # keepstep.init() overrides only this default
+        found["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = found["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
+    if found.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+        devices = visible_devices(found.get("CUDA_VISIBLE_DEVICES"))
+        if devices is not None and place.slot >= len(devices):
+            raise UsageError(
+                f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {place.slot}"
+            )
+        found.update(LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=devices[place.slot] if devices else str(place.slot))
+
+
+def forkserver_environment(spec: JobSpec, page_dir: Path) -> dict[str, str]:
+    """What the workers' fork server imports with. It is no worker; whoever tidies up the pages' folder finds it."""
+    found = _common_environment(spec, os.environ)
+    own = {name: value for name, value in found.items() if not name.startswith("KEEPSTEP_")}
+    return own | {"KEEPSTEP_PAGE": str(page_dir / "forkserver")}
+
+
+def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str, str]:
+    found = {
+        name: value
+        for name, value in inherited.items()
+        if name not in (*_FOREIGN, *_LAUNCHERS_OWN) and not name.startswith(_FOREIGN_PREFIX)
+    }
+    found.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores
+    # A set of strings is walked by their hashes: a replacement must walk it as the worker before it did.
+    found.setdefault("PYTHONHASHSEED", "0")
+    found.update(spec.env)
+    return found
+
+
+def fill_environment(
+    action: StartFill, *, mark: str, base: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """The environment of a fill job: the agent's own without the job's secrets, and which slot it has.
+
+    `KEEPSTEP_RESUME=1` when it ran before and had to leave. `mark` (as KEEPSTEP_PAGE) names what it starts.
+    """
+    inherited = os.environ if base is None else base
+    found = {
+        name: value
+        for name, value in inherited.items()
+        if name not in _FOREIGN and not name.startswith((_FOREIGN_PREFIX, "KEEPSTEP_"))
+    }
+    found.setdefault("OMP_NUM_THREADS", "1")
+    devices = visible_devices(found.get("CUDA_VISIBLE_DEVICES"))
+    if devices is None:
+        found["CUDA_VISIBLE_DEVICES"] = str(action.slot)
+    elif action.slot < len(devices):
+        found["CUDA_VISIBLE_DEVICES"] = devices[action.slot]
+    found.update(
+        KEEPSTEP_PAGE=mark,
+        KEEPSTEP_FILL=str(action.fill),
+        KEEPSTEP_SLOT=str(action.slot),
+        KEEPSTEP_NODE=action.node,
+    )
+    if action.resume:
+        found["KEEPSTEP_RESUME"] = "1"
+    return found

@@ -1,0 +1,156 @@
+"""`keepstep doctor`: would a job be safe on this machine, and between the nodes? Each answer one line with its cure.
+
+Exit code 1 when something failed; a warning costs nothing but attention.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+if TYPE_CHECKING:
+    from keepstep.tools.doctor.host import Check
+
+LIMIT_S = 18.0
+GPU_STATE_MB = 1000
+_STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
+
+_Text = str | None
+
+
+def doctor(
+    join: Annotated[_Text, typer.Option("--join", metavar="URL", help="Ask this controller too: clocks and network of its nodes.", show_default=False)] = None,
+    run: Annotated[_Text, typer.Option("--run", metavar="DIR", help="The same, of the job in this run directory.", show_default=False)] = None,
+    token_file: Annotated[_Text, typer.Option("--token-file", metavar="FILE", help="File with the job's token, for --join.", show_default=False)] = None,
+    tls_cert: Annotated[_Text, typer.Option("--tls-cert", metavar="FILE", help="This machine's certificate (PEM), for --join.", show_default=False)] = None,
+    tls_key: Annotated[_Text, typer.Option("--tls-key", metavar="FILE", help="Its key.", show_default=False)] = None,
+    tls_ca: Annotated[_Text, typer.Option("--tls-ca", metavar="FILE", help="The authority that signed every node's certificate.", show_default=False)] = None,
+    slots: Annotated[int, typer.Option("--slots", min=1, metavar="N", help="Workers that this machine is to run.")] = 8,
+    ranks: Annotated[int | None, typer.Option("--ranks", min=1, metavar="N", help="Ranks of the whole job [--slots].", show_default=False)] = None,
+    port: Annotated[list[int] | None, typer.Option("--port", min=1, max=65_535, metavar="PORT", help="A port that has to be free; can be repeated [29400, as a warning].", show_default=False)] = None,
+    log_dir: Annotated[Path, typer.Option("--log-dir", metavar="DIR", help="Where run directories will lie.")] = Path("keepstep-runs"),
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Run a kill, hang and migration test on all visible GPUs instead.", show_default=False)] = False,
+    state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu [{GPU_STATE_MB}].", show_default=False)] = None,
+) -> None:  # fmt: skip
+    """Check this machine (and, with --join, the network between the nodes) before a job needs it."""
+    import time
+
+    from keepstep.errors import UsageError
+    from keepstep.tools.doctor.pytorch import TorchLook
+
+    if gpu:
+        if join or run or ranks or port:
+            raise UsageError(
+                "--gpu tests this machine's visible GPUs: omit --join, --run, --ranks and --port"
+            )
+        raise typer.Exit(_test_gpus(log_dir, state_mb or GPU_STATE_MB, as_json))
+    if state_mb is not None:
+        raise UsageError("--state-mb requires --gpu")
+    started_s = time.monotonic()
+    controller = _controller(
+        {"join": join, "token_file": token_file, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca},
+        run,
+    )
+    look = TorchLook()
+    try:
+        checks = _all(look, controller, slots, ranks or slots, port, log_dir, started_s + LIMIT_S)
+        raise typer.Exit(_report(checks, as_json))
+    finally:
+        look.close()
+
+
+def _test_gpus(log_dir: Path, state_mb: int, as_json: bool) -> int:
+    from contextlib import closing
+
+    from keepstep.tools.doctor.gpu_runs import checks
+    from keepstep.tools.local_job import stoppable
+
+    def progress(text: str) -> None:
+        typer.echo(f"{'...':<8}{text}", err=True)
+
+    with stoppable(), closing(checks(log_dir, state_mb, progress)) as results:
+        return _report(results, as_json)
+
+
+def _report(checks: Iterable[Check], as_json: bool) -> int:
+    """Print the checks and return the exit code."""
+    found = []
+    for check in checks:
+        found.append(check)
+        if not as_json:
+            _show(check)
+    if as_json:
+        _print_json(found)
+    return int(any(check.outcome == "failed" for check in found))
+
+
+def _all(
+    look: Any, controller: Any, slots: int, ranks: int, port: list[int] | None, log_dir: Path, until_s: float
+) -> Iterator[Check]:
+    from keepstep.config.addresses import RENDEZVOUS_PORT
+    from keepstep.tools.doctor import host as machine
+
+    yield from machine.versions()
+    yield machine.process_watching()
+    yield machine.stacks()
+    yield machine.shared_memory(slots, 4 << 20)
+    yield machine.sockets()
+    yield machine.file_limit(ranks, slots)
+    yield from machine.ports(port or [RENDEZVOUS_PORT], asked=bool(port))
+    yield from machine.run_directory(log_dir)
+    yield from machine.gpus()
+    if controller is not None:
+        yield from controller.checks()
+    yield from look.checks(until_s)
+
+
+def _controller(given: dict[str, str | None], run: str | None) -> Any:
+    """The controller to ask, if any. Raises UsageError for a line that means nothing."""
+    from keepstep.errors import UsageError
+    from keepstep.tools.doctor.cluster import Controller
+
+    if given["join"] and run:
+        raise UsageError("--join and --run both name a controller: give one")
+    if given["join"]:
+        from keepstep.config import options
+
+        node, endpoint = options.choose_agent(given, environ=os.environ, directory=Path.cwd())
+        assert node.trust.token is not None
+        return Controller(endpoint, node.trust.token, node.trust.tls)
+    if run is None:
+        return None
+    from keepstep.client.job import controller_of, find_run
+    from keepstep.config.addresses import parse_join
+
+    address = controller_of(find_run(run, None))
+    return Controller(parse_join(address.url)[0], address.token, address.tls)
+
+
+def _show(check: Check) -> None:
+    from rich.console import Console
+    from rich.text import Text
+
+    console = Console(highlight=False, soft_wrap=True)
+    console.print(
+        Text.assemble((f"{check.outcome:<8}", _STYLES[check.outcome]), f"{check.name}: {check.found}")
+    )
+    if check.outcome != "ok" and check.cure:
+        console.print(Text(f"{'':8}-> {check.cure}", style="dim"))
+
+
+def _print_json(found: list[Check]) -> None:
+    import json
+
+    rows = [
+        {"name": c.name, "outcome": c.outcome, "found": c.found, "cure": c.cure if c.outcome != "ok" else ""}
+        for c in found
+    ]
+    report = {"ok": all(c.outcome != "failed" for c in found), "checks": rows}
+    if figures := {name: value for check in found for name, value in check.figures.items()}:
+        report["figures"] = figures
+    typer.echo(json.dumps(report, indent=2))

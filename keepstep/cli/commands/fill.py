@@ -1,0 +1,101 @@
+"""`keepstep fill add|list|remove`: low-priority commands that use the slots of idle spares until these are needed."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import os
+import shlex
+from typing import Annotated, Any
+
+import typer
+
+from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
+
+app = typer.Typer(
+    add_completion=False,
+    rich_markup_mode=None,
+    pretty_exceptions_enable=False,
+    help="Have idle spares run low-priority commands; a rank that needs the slot has them evicted.",
+    no_args_is_help=True,
+)
+
+
+@app.command(context_settings={"ignore_unknown_options": True})
+def add(
+    command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="The command and its words.", show_default=False)],
+    priority: Annotated[int, typer.Option("--priority", metavar="N", help="Higher ones start first and are evicted last.")] = 0,
+    directory: Annotated[str | None, typer.Option("--directory", metavar="DIR", help="Where it is started [here; with --join: where the node's agent was].", show_default=False)] = None,
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+) -> None:  # fmt: skip
+    """Queue a command."""
+    from keepstep.client.job import JobElsewhere, request
+
+    found = find_job(None, run, join, token_file)
+    # From another machine a folder of this one means nothing.
+    where = directory or "" if isinstance(found, JobElsewhere) else os.path.abspath(directory or ".")
+    body = {
+        "command": command,
+        "priority": priority,
+        "directory": where,
+        "by": getpass.getuser(),
+    }
+    request(found, "/api/fill", body)
+    typer.echo(f"queued: see `keepstep fill list{asked_by(run, join, token_file)}`")
+
+
+@app.command(name="list")
+def list_(
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    as_json: Annotated[bool, typer.Option("--json", help="As JSON.", show_default=False)] = False,
+) -> None:
+    """Show what is queued, what runs where, and how what is over has ended."""
+    from keepstep.client.job import ask, controller_of
+
+    found = find_job(None, run, join, token_file)
+    jobs: list[dict[str, Any]] = ask(controller_of(found), "/api/status")["fill"]
+    if as_json:
+        typer.echo(json.dumps(jobs, indent=1))
+        return
+    if not jobs:
+        typer.echo("no fill jobs")
+        return
+    from rich.console import Console
+    from rich.table import Table
+
+    table = Table(box=None, pad_edge=False)
+    for head in ("fill", "state", "priority", "where", "runs", "evicted", "command"):
+        table.add_column(head, justify="right" if head in ("fill", "priority", "runs", "evicted") else "left")
+    for job in jobs:
+        on_slot = job["stage"] in ("running", "leaving")
+        stage = job["stage"]
+        if stage == "failed":
+            stage += f" ({job['detail'] or job['status']})"
+        table.add_row(
+            str(job["fill"]),
+            stage,
+            str(job["priority"]),
+            f"{job['node']}/{job['slot']}" if on_slot else "-",
+            str(job["runs"]),
+            str(job["evicted"]),
+            shlex.join(job["command"]),
+        )
+    Console(highlight=False).print(table)
+
+
+@app.command()
+def remove(
+    fill: Annotated[int, typer.Argument(metavar="N", min=1, help="Its number in `keepstep fill list`.", show_default=False)],
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+) -> None:  # fmt: skip
+    """Take a fill job back: out of the queue, or off its slot."""
+    from keepstep.client.job import request
+
+    request(find_job(None, run, join, token_file), "/api/fill/remove", {"fill": fill})
+    typer.echo(f"fill job {fill} is removed")

@@ -1,0 +1,117 @@
+"""`keepstep guarantee`: how many failures cost no progress, by written rules, with the evidence behind each."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+
+_Ledger = Annotated[
+    Path,
+    typer.Argument(metavar="LEDGER", help="A ledger.sqlite, or its run directory.", show_default=False),
+]
+
+
+def _text(name: str, help: str, metavar: str) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(name, help=help, metavar=metavar, show_default=False)
+    return option
+
+
+@app.callback()
+def guarantee() -> None:
+    """What was promised, counted from the ledgers (docs/guarantee.md)."""
+
+
+@app.command()
+def report(
+    ledgers: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="[LEDGER]...", help="Ledgers, run directories, or folders of them [keepstep-runs]."
+        ),
+    ] = None,
+    since: Annotated[
+        str | None, _text("--from", "Failures from this day or moment on (UTC).", "DATE")
+    ] = None,
+    until: Annotated[str | None, _text("--to", "Failures before it.", "DATE")] = None,
+    start: Annotated[
+        str | None,
+        _text("--contract-start", "First day of the contract [that of the first job].", "DATE"),
+    ] = None,
+    target: Annotated[
+        str, _text("--target", "Share of supported failures to be resolved [90%].", "PERCENT")
+    ] = "90%",
+    credit: Annotated[
+        str,
+        _text("--credit", "Of the next renewal or expansion, when a year misses it [25%].", "PERCENT"),
+    ] = "25%",
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    as_html: Annotated[
+        bool, typer.Option("--html", help="Print one self-contained page.", show_default=False)
+    ] = False,
+    as_markdown: Annotated[
+        bool, typer.Option("--md", help="Print Markdown, as without any of the three.", show_default=False)
+    ] = False,
+) -> None:
+    """Failures, how many of them cost no progress, and each with its evidence."""
+    from keepstep.core.accounting.guarantee import Terms
+    from keepstep.core.accounting.guarantee import report as count
+    from keepstep.errors import UsageError
+    from keepstep.tools.guarantee.ledgers import find, moment_of, read_all, share_of
+    from keepstep.tools.guarantee.view import as_page, as_text
+
+    if as_json + as_html + as_markdown > 1:
+        raise UsageError("--json, --html and --md are three forms of one report: give one")
+    now_s = time.time()
+    from_s = 0.0 if since is None else moment_of(since, "--from")
+    to_s = now_s if until is None else moment_of(until, "--to")
+    if from_s >= to_s:
+        raise UsageError(f"--from {since} is not before --to {until or 'now'}")
+    first = None if start is None else moment_of(start, "--contract-start")
+    terms = Terms(target=share_of(target, "--target"), credit=share_of(credit, "--credit"), start_s=first)
+    told, histories = read_all(find(ledgers or [Path("keepstep-runs")]), min(now_s, to_s))
+    found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": told}
+    if as_json:
+        typer.echo(json.dumps(found, indent=2))
+    else:
+        typer.echo(as_page(found) if as_html else as_text(found))
+
+
+@app.command()
+def verify(
+    ledger: _Ledger,
+    head: Annotated[
+        list[str] | None, _text("--head", "A hash that was printed earlier; may be repeated.", "HASH")
+    ] = None,
+    public_key: Annotated[
+        Path | None, _text("--public-key", "Check the signed heads in it (PEM, Ed25519).", "FILE")
+    ] = None,
+) -> None:
+    """Check the hash chain; name the first entry that was altered, removed or moved."""
+    from keepstep.tools.guarantee.ledgers import verified
+
+    typer.echo(verified(ledger, head or (), public_key))
+
+
+@app.command()
+def correct(
+    ledger: _Ledger,
+    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
+    because: Annotated[str, _text("--because", "What shows it, in one line.", "TEXT")],
+    by: Annotated[str, _text("--by", "Who says so.", "NAME")],
+    cause: Annotated[
+        str | None, _text("--cause", "hardware, network, host, software of the user, ...", "CAUSE")
+    ] = None,
+    not_resolved: Annotated[
+        bool, typer.Option("--not-resolved", help="It did cost progress.", show_default=False)
+    ] = False,
+) -> None:
+    """Add a correction to a finished ledger: a new entry, which can put a failure into the figure, never take one out."""
+    from keepstep.tools.guarantee.ledgers import add_correction
+
+    typer.echo(add_correction(ledger, number, because=because, by=by, cause=cause, not_resolved=not_resolved))

@@ -1,0 +1,110 @@
+"""`keepstep health`: every node and GPU with its newest readings; `keepstep health report`: one for a site's own check."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_job_of
+
+app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+
+
+@app.callback(invoke_without_command=True, help="Show every node and GPU with its newest health readings.")
+def health(
+    ctx: typer.Context,
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Only this node [all].", show_default=False)] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Every reading, not only the loud ones and GPUs.", show_default=False)] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+) -> None:  # fmt: skip
+    """Ask the controller and draw what it knows."""
+    ctx.obj = (run, join, token_file)
+    if ctx.invoked_subcommand is not None:
+        return
+    import json
+
+    from keepstep.client.job import ask, controller_of
+    from keepstep.errors import UsageError
+
+    answer = ask(controller_of(find_job(None, run, join, token_file)), "/api/health")
+    if node is not None:
+        if node not in answer["nodes"]:
+            raise UsageError(f"there is no node {node}: {', '.join(answer['nodes']) or 'none yet'}")
+        answer["nodes"] = {node: answer["nodes"][node]}
+    if as_json:
+        typer.echo(json.dumps(answer, indent=2))
+        return
+    from rich.console import Console
+
+    from keepstep.cli.health_view import health_table
+
+    Console().print(health_table(answer, everything=everything))
+
+
+@app.command(help="Report one node's health for a site's own check.")
+def report(
+    ctx: typer.Context,
+    kind: Annotated[str, typer.Option("--kind", metavar="NAME", help="What was checked, in your own words.", show_default=False)],
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="The node, as `keepstep health` names it.", show_default=False)] = None,
+    gpu: Annotated[int | None, typer.Option("--gpu", min=0, metavar="N", help="The GPU [the whole node].", show_default=False)] = None,
+    severity: Annotated[str, typer.Option("--severity", metavar="LEVEL", help="info, warn or critical.")] = "warn",
+    detail: Annotated[str, typer.Option("--detail", metavar="TEXT", help="One line for people.", show_default=False)] = "",
+    value: Annotated[float | None, typer.Option("--value", metavar="X", help="What was measured.", show_default=False)] = None,
+    limit: Annotated[float | None, typer.Option("--limit", metavar="X", help="What it should stay below.", show_default=False)] = None,
+    code: Annotated[int | None, typer.Option("--code", metavar="N", help="A code, such as an Xid.", show_default=False)] = None,
+    directory: Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Drop it into this directory of the node instead of asking the controller.", show_default=False)] = None,
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+) -> None:  # fmt: skip
+    """Through the controller, or by a file in the node's drop directory: neither waits for what follows."""
+    from keepstep.client.job import request
+    from keepstep.core.policy.health_report import posted, reported
+    from keepstep.errors import UsageError
+
+    if node is None and directory is None:
+        raise UsageError("which node? --node NODE (or --dir DIR, on the node itself)")
+    if directory is not None and (join or ctx.obj[1]):
+        raise UsageError("--dir is for the node itself, --join asks a controller: give one")
+    fields: dict[str, Any] = {
+        "node": node,
+        "gpu": gpu,
+        "kind": kind,
+        "severity": severity,
+        "detail": detail,
+        "value": value,
+        "limit": limit,
+        "code": code,
+    }
+    body = {name: field for name, field in fields.items() if field not in (None, "")}
+    try:
+        signal = reported(body, node=node or "this-node")
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    if directory is None:
+        request(find_job_of(ctx, run, join, token_file), "/api/signals", posted(signal))
+    else:
+        _drop(directory, body)
+
+
+def _drop(directory: Path, body: dict[str, Any]) -> None:
+    """Visible at once and whole, by a rename."""
+    import json
+    import os
+    import secrets
+    import time
+
+    from keepstep.errors import UsageError
+
+    name = f"{time.time_ns()}-{os.getpid()}-{secrets.token_hex(2)}"
+    hidden = directory / f".{name}"
+    try:
+        hidden.write_text(json.dumps(body))
+        hidden.rename(directory / f"{name}.json")
+    except OSError as error:
+        raise UsageError(f"cannot write into {directory}: {error.strerror}") from None

@@ -1,0 +1,128 @@
+"""`keepstep incidents`: what went wrong, what was decided, and what it cost."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_job_of
+
+_Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)]
+
+app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+
+
+@app.callback(invoke_without_command=True)
+def incidents(
+    ctx: typer.Context,
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    as_json: _Json = False,
+    verify: Annotated[
+        bool, typer.Option("--verify", help="Check the ledger's hash chain.", show_default=False)
+    ] = False,
+) -> None:
+    """List a job's incidents; `show N` tells one in full."""
+    ctx.obj = (run, join, token_file)
+    if ctx.invoked_subcommand is not None:
+        return
+    from keepstep.client.job import JobElsewhere, incidents_of_run
+    from keepstep.errors import UsageError
+
+    found = find_job(None, run, join, token_file)
+    if verify:
+        if isinstance(found, JobElsewhere):
+            raise UsageError(
+                "--verify reads the ledger itself: run it where the controller's run directory lies"
+            )
+        _verify(found)
+    listed = incidents_of_run(found)
+    if as_json:
+        typer.echo(json.dumps(listed, indent=2))
+        return
+    from keepstep.client.incident_view import in_two_lines
+
+    if not listed:
+        typer.echo(f"no incident in {found}")
+        return
+    for incident in listed:
+        typer.echo(in_two_lines(incident))
+
+
+@app.command()
+def show(
+    ctx: typer.Context,
+    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    as_json: _Json = False,
+    trace: Annotated[
+        Path | None,
+        typer.Option(
+            "--trace",
+            metavar="FILE",
+            help="Write a timeline for Perfetto or chrome://tracing in place of the story.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """One incident: decision and reason, a timeline, who waited for whom, and where the evidence lies."""
+    from keepstep.client.incident_view import story
+
+    incident = _incident(find_job_of(ctx, run, join, token_file), number)
+    if trace is not None:
+        from keepstep.tools.report.incident_trace import write_trace
+
+        typer.echo(write_trace(incident, trace), err=as_json)
+        if not as_json:
+            return
+    typer.echo(json.dumps(incident, indent=2) if as_json else story(incident))
+
+
+@app.command()
+def bundle(
+    ctx: typer.Context,
+    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="FILE", help="The archive [incident-N.tar.gz].", show_default=False),
+    ] = None,
+) -> None:
+    """Pack what every node kept of an incident into one .tar.gz, with a summary at its top."""
+    from keepstep.client.bundle import make_bundle
+
+    found = find_job_of(ctx, run, join, token_file)
+    typer.echo(make_bundle(found, _incident(found, number), out or Path(f"incident-{number}.tar.gz")))
+
+
+def _incident(found: Any, number: int) -> dict[str, Any]:
+    from keepstep.client.job import incidents_of_run
+    from keepstep.errors import UsageError
+
+    listed = incidents_of_run(found)
+    incident = next((one for one in listed if one["number"] == number), None)
+    if incident is None:
+        known = (
+            f"it has 1 to {len(listed)}" if len(listed) > 1 else f"it has {'only 1' if listed else 'none'}"
+        )
+        raise UsageError(f"there is no incident {number} in {found}: {known}")
+    return incident
+
+
+def _verify(run: Any) -> None:
+    from keepstep.errors import KeepstepError
+    from keepstep.ledger.store import LedgerReader
+
+    with LedgerReader(run.ledger) as reader:
+        result = reader.verify()
+    if result.flaw is not None:
+        raise KeepstepError(f"{run.ledger}: {result.flaw}")
+    typer.echo(f"{run.ledger}: {result.entries} entries, the chain holds, head {result.head}", err=True)

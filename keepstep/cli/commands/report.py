@@ -1,0 +1,65 @@
+"""`keepstep report`: a run in one look, on a terminal or as a page that can be sent to anybody."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from typer.core import TyperCommand
+
+PAGE = "report.html"
+
+
+class _Command(TyperCommand):
+    """`--html` without a file is `--html=`: the page goes into the run directory."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        following = [*args[1:], "--"]
+        told = [
+            "--html=" if one == "--html" and after.startswith("--") else one
+            for one, after in zip(args, following, strict=False)
+        ]
+        return super().parse_args(ctx, told)
+
+
+COMMAND = {"cls": _Command}
+
+
+def report(
+    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="A run directory.", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="The same [the newest under keepstep-runs].", show_default=False)] = None,
+    html: Annotated[str | None, typer.Option("--html", metavar="[FILE]", help="Write a page that needs no network [report.html in the run directory].", show_default=False)] = None,
+    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Another node's run directory, for its ranks' reports; may be repeated.", show_default=False)] = None,
+) -> None:  # fmt: skip
+    """Loss, step times, incidents, stalls and goodput of a run, running or ended."""
+    import time
+
+    from keepstep.client.job import find_run, incidents_of_run, status_of
+    from keepstep.client.step_reports import merge, read_reports
+    from keepstep.errors import UsageError
+    from keepstep.tools.report.stats import facts_of
+
+    found = find_run(run_dir, run)
+    for folder in reports or ():
+        if not (folder / "reports").is_dir():
+            raise UsageError(f"--reports {folder}: it holds no reports/, so it is no run directory")
+    told = merge([read_reports(folder) for folder in dict.fromkeys([found.path, *(reports or ())])])
+    facts = facts_of(status_of(found), incidents_of_run(found), told, time.time())
+    if html is None:
+        from keepstep.tools.report.page import headline, notes, state_of
+
+        typer.echo(f"{found}: {state_of(facts)}")
+        for name, figure, meaning in headline(facts):
+            typer.echo(f"  {name:<13} {figure:>9}  {meaning}")
+        for note in notes(facts):
+            typer.echo(f"  {note}")
+        return
+    from keepstep.tools.report.page import page
+
+    file = Path(html) if html else found.path / PAGE
+    try:
+        file.write_text(page(facts), encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot write {file}: {error.strerror or error}") from None
+    typer.echo(f"{file}: {found}")

@@ -1,0 +1,22 @@
+"""`keepstep undrain NODE`: a drained node may be used again."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job
+
+
+def undrain(
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The node that may be used again.")],
+    run: Run = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+) -> None:  # fmt: skip
+    """Let a drained node be used again."""
+    from keepstep.client.job import request
+
+    request(find_job(None, run, join, token_file), "/api/undrains", {"node": node})
+    typer.echo(f"{node} may be used again")

@@ -1,0 +1,57 @@
+"""Which job a command means: a run directory that lies here, or one whose controller is asked from any machine."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+if TYPE_CHECKING:
+    from keepstep.client.job import Job
+
+Run = Annotated[str | None, typer.Option("--run", metavar="DIR", help="The run directory [the newest under keepstep-runs].", show_default=False)]  # fmt: skip
+Join = Annotated[str | None, typer.Option("--join", metavar="URL", help="Ask this controller, from any machine, in place of a run directory.", show_default=False)]  # fmt: skip
+TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", help="For --join: the job's token, or its token.read, which may only look.", show_default=False)]  # fmt: skip
+
+
+def find_job(
+    run_dir: str | None, run: str | None, join: str | None, token_file: str | None, *, nodes_do: bool = False
+) -> Job:
+    """The job that the user means; certificates come from the settings. Raises UsageError.
+
+    `nodes_do`: a node's own run directory, which holds no ledger, will do.
+    """
+    from keepstep.client.job import JobElsewhere, find_run
+    from keepstep.errors import UsageError
+
+    if join is None:
+        if token_file is not None:
+            raise UsageError("--token-file belongs to --join URL: a run directory holds its own")
+        return find_run(run_dir, run, nodes_do=nodes_do)
+    if run_dir or run:
+        raise UsageError("--join and a run directory both name a job: give one")
+    from keepstep.config.auth import choose_controller
+    from keepstep.config.settings import resolve
+    from keepstep.ledger.rundir import Address
+
+    given = {"join": join, "token_file": token_file}
+    endpoint, trust = choose_controller(given, resolve(given, os.environ, Path.cwd()), os.environ)
+    assert trust.token is not None
+    url = endpoint.url(tls=trust.tls is not None)
+    return JobElsewhere(Address(url=url, token=trust.token, pid=0, job="", tls=trust.tls))
+
+
+def find_job_of(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
+    """The job of a subcommand, named before it (then `ctx.obj` holds the same three options) or behind it."""
+    before = ctx.obj
+    return find_job(None, run or before[0], join or before[1], token_file or before[2])
+
+
+def asked_by(run: str | None, join: str | None, token_file: str | None) -> str:
+    """The options with which another command finds the same job, with a blank before them; empty for the newest run."""
+    import shlex
+
+    words = [("--run", run), ("--join", join), ("--token-file", token_file)]
+    return "".join(f" {option} {shlex.quote(value)}" for option, value in words if value is not None)

@@ -1,0 +1,74 @@
+"""Planned moves followed from the terminal: one line whenever one of them gets further."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import typer
+
+from keepstep.client.job import Job, NoAnswer, status_of
+
+POLL_S = 0.1
+EXIT_NOT_MOVED = 1
+EXIT_STILL_MOVING = 75  # EX_TEMPFAIL
+_WORDS = {
+    "asked": "waits for {waits}",
+    "lending": "worker {target} is the target",
+    "preparing": "worker {target} is built as rank {rank} and copies its state; training goes on",
+    "ready": "worker {target} is ready",
+    "switching": "all ranks switch at the end of a step",
+}
+
+
+def players_of(job: Job, node: str | None = None) -> dict[int, int]:
+    """Rank -> the worker that plays it now; with `node`, only those there."""
+    players = _players(status_of(job))
+    return {rank: row["worker"] for rank, row in players.items() if node in (None, row["node"])}
+
+
+def _players(status: dict[str, Any]) -> dict[int, Any]:
+    return {row["rank"]: row for row in status["workers"] if row["rank"] is not None}
+
+
+def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, asked: str = "") -> int:
+    """Say how far the moves of these ranks are, until none is under way. Returns the exit code.
+
+    `before`: each rank's worker from before the moves were asked for (from afar they may be over at the first look);
+    `asked`: the options that name the job.
+    """
+    began_s = time.monotonic()
+    said: dict[int, str] = {}
+    while True:
+        try:
+            status = status_of(job)
+        except NoAnswer as error:
+            typer.echo(f"keepstep: {error}: how the move ends is not known here", err=True)
+            return EXIT_STILL_MOVING
+        moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
+        for rank, move in moving.items():
+            text = _WORDS[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
+            if said.get(rank) != text:
+                said[rank] = text
+                typer.echo(f"{time.monotonic() - began_s:7.2f} s  rank {rank}: {text}")
+        settled = not moving and status["state"] not in ("migrating", "recovering")
+        if not status["live"] or (settled and (said or time.monotonic() - began_s > 10 * POLL_S)):
+            return _conclude(status, before, time.monotonic() - began_s)
+        if time.monotonic() - began_s > limit_s:
+            typer.echo(f"not over after {limit_s:.0f} s: see `keepstep status{asked}`", err=True)
+            return EXIT_STILL_MOVING
+        time.sleep(POLL_S)
+
+
+def _conclude(status: dict[str, Any], before: Mapping[int, int | None], spent_s: float) -> int:
+    now = _players(status)
+    stayed = [rank for rank in before if rank not in now or now[rank]["worker"] == before[rank]]
+    for rank in before:
+        if rank not in stayed:
+            entry = now[rank]
+            where = f"worker {entry['worker']} on {entry['node']}"
+            typer.echo(f"{spent_s:7.2f} s  rank {rank}: played by {where}")
+    for rank in stayed:
+        typer.echo(f"rank {rank} was not moved: `keepstep logs` and the console of the job say why", err=True)
+    return EXIT_NOT_MOVED if stayed else 0

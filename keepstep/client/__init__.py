@@ -1,0 +1,1 @@
+"""Read and control a running or finished job."""

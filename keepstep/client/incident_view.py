@@ -1,0 +1,334 @@
+"""One incident for a human: what happened, a timeline on one axis, who waited for whom, where the evidence lies.
+
+Plain text, the same on a terminal, in a mail and at the top of a bundle.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from keepstep.core.process_status import say_status
+from keepstep.core.replicas.formatting import counted, size
+
+AXIS_WIDTH = 48
+MAX_STANDS = 24
+# What a closed incident leaves to do, by its resolution.
+_TO_DO = {
+    "rebuilt": "nothing for the training; `keepstep status` says whether a spare is left for the next one",
+    "same_map": "nobody died: if it comes again, `keepstep doctor --run DIR` measures the links between the nodes",
+    "restarted_in_setup": "nothing: only the start was lost",
+    "rollback": "`keepstep replicas` shows what has too few copies, or all of them on one node",
+    "unresolved": "the job has ended in it: start it again, from the script's own checkpoint",
+    "after_training": "what the script does after its loop may be missing: do it from the newest whole checkpoint",
+    "observed": 'if the job has ended, start it again; without `--mode observe` what stands under "not done" is done',
+    "unprotected": 'mend what docs/operations.md names under "Alert: protection off", then start the job again',
+}
+
+
+def in_two_lines(incident: Mapping[str, Any], now_s: float | None = None) -> str:
+    """What and when, then the outcome and its price. `now_s`: Unix time."""
+    when, number = _clock(incident), f"{incident['number']:>3}"
+    if when:
+        when += f" ({span((time.time() if now_s is None else now_s) - incident['time_s'])} ago)"
+    return f"{number}  {when}  {incident.get('reason', '')}\n{'':>3}  {outcome_and_price(incident)}"
+
+
+def outcome_and_price(incident: Mapping[str, Any]) -> str:
+    """How it ended, how long that took, and what was lost; in mode observe what was not done."""
+    if would := _would(incident):
+        return f"{_outcome(incident)}: {would}"
+    if incident["state"] == "open":
+        return _outcome(incident)
+    lost, again = incident.get("steps_lost", 0), incident.get("steps_recomputed", 0)
+    total = _seconds(incident.get("total_s"))
+    return f"{_outcome(incident)}: {total}, {counted(lost, 'step')} lost, {again} recomputed"
+
+
+def span(seconds: float) -> str:
+    """A time that has passed, for people: 12 s, 3 min, 2 h 5 min, 4 days."""
+    minutes = int(seconds // 60)
+    if minutes < 1:
+        return f"{max(0, int(seconds))} s"
+    if minutes < 60:
+        return f"{minutes} min"
+    return f"{minutes // 60} h {minutes % 60} min" if minutes < 48 * 60 else f"{minutes // 1440} days"
+
+
+def story(incident: Mapping[str, Any]) -> str:
+    """One incident in full, as lines of plain text."""
+    lines = [f"incident {incident['number']}: {incident.get('reason', '')}", ""]
+    evidence = incident.get("evidence") or {}
+    facts = {
+        "when": _clock(incident),
+        "cause": "a planned move" if _is_move(incident) else incident.get("cause"),
+        "victims": "; ".join(
+            f"rank {victim['rank']} (worker {victim['worker']} on {victim['node']})"
+            + (f": {victim['reason']}" if victim["reason"] != incident.get("reason") else "")
+            for victim in incident.get("victims", ())
+        ),
+        "blame": _blame(incident),
+        "decision": _decision(incident),
+        "not done": _would(incident),
+        "verdict": _verdict(incident),
+        "outcome": _outcome(incident),
+        "inexact": incident.get("inexact_reason"),
+        "steps lost": incident.get("steps_lost", 0),
+        "recomputed": incident.get("steps_recomputed", 0),
+        "copied": _copied(incident),
+        "to do": _to_do(incident),
+    }
+    lines += [f"  {name:<11} {value}" for name, value in facts.items() if value not in (None, "")]
+    lines += _moves(evidence.get("moves") or (), incident)
+    lines += timeline(incident)
+    lines += _stands(incident)
+    lines += _files(incident)
+    lines += _seen({worker: facts for worker, facts in evidence.items() if worker != "moves"})
+    return "\n".join(lines)
+
+
+# ---- the timeline -------------------------------------------------------------------------------
+
+
+def timeline(incident: Mapping[str, Any]) -> list[str]:
+    """Each phase where it lies between the first evidence and the resumption; then the slowest ranks."""
+    from keepstep.ledger.incidents import PHASES
+
+    phases: Mapping[str, float] = incident.get("phases_s", {})
+    names = [*PHASES, *(name for name in phases if name not in PHASES)]
+    whole = sum(phases.get(name, 0.0) for name in names)
+    head = f"  {'phase':<11} {'seconds':>10}"
+    if whole:
+        end = f"{whole:.3f} s"
+        head += f"  0{end:>{AXIS_WIDTH - 1}}"
+    lines, at = ["", head], 0.0
+    for name in names:
+        value = phases.get(name, 0.0)
+        lines.append(f"  {name:<11} {value:>10.4f}  {_bar(at, value, whole)}".rstrip())
+        at += value
+    lines.append(f"  {'total':<11} {_seconds(incident.get('total_s')):>10}")
+    return lines + _members(incident, phases, whole)
+
+
+def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
+    """A bar from `start`; a phase too short to be seen leaves a mark where it was."""
+    if not whole or not length:
+        return ""
+    first = min(AXIS_WIDTH - 1, round(AXIS_WIDTH * start / whole))
+    last = min(AXIS_WIDTH, round(AXIS_WIDTH * (start + length) / whole))
+    return " " * first + (fill * (last - first) or "▏")
+
+
+def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: float) -> list[str]:
+    members: Sequence[Mapping[str, Any]] = incident.get("members") or []
+    if not members or not whole:
+        return []
+    announced = phases.get("detect", 0.0) + phases.get("decide", 0.0)
+    title = "each rank" if len(members) < 16 else "the slowest ranks"
+    lines = [
+        "",
+        f"  {title}, from the announcement on",
+        "  (. ends its step or builds the model, c connect, v vote, t transfer, - until its first new step)",
+    ]
+    for member in sorted(members, key=lambda one: (one.get("rank") is None, one.get("rank"), one["worker"])):
+        resumed, parts = float(member.get("resumed_s") or 0.0), member_parts(member)
+        begun, done = (parts[0][1], parts[-1][2]) if parts else (resumed, resumed)
+        drawn = ""
+        for name, start, end in [(".", 0.0, begun), *parts, ("-", done, resumed)]:
+            start = max(0.0, start)
+            bar = _bar(announced + start, max(0.0, end - start), whole, name[0]).replace("▏", name[0])
+            drawn = _over(drawn, bar)
+        # Who has no rank any more gave it away: it took part until the switch.
+        left = member.get("rank") is None
+        who = f"worker {member['worker']}" if left else f"rank {member['rank']}"
+        lines.append(f"  {who:<11} {'left' if left else f'{resumed:.4f}':>10}  {drawn}".rstrip())
+    return lines
+
+
+def member_parts(member: Mapping[str, Any]) -> list[tuple[str, float, float]]:
+    """(name, start, end) of what a member did, in seconds from the announcement; what took no time is left out.
+
+    Ledgers of earlier versions do not say when: there the parts follow each other.
+    """
+    connect_s, vote_s, transfer_s = (
+        float(member.get(name) or 0.0) for name in ("connect_s", "vote_s", "transfer_s")
+    )
+    voted_s = float(member.get("voted_s", connect_s + vote_s))
+    received_s = float(member.get("received_s", voted_s + transfer_s))
+    if transfer_s:
+        # A node may tell its workers' verdicts together, after one of them has its state already.
+        voted_s = min(voted_s, received_s - transfer_s)
+    parts = [
+        ("connect", voted_s - vote_s - connect_s, voted_s - vote_s),
+        ("vote", voted_s - vote_s, voted_s),
+        ("transfer", received_s - transfer_s, received_s),
+    ]
+    return [part for part in parts if part[2] > part[1]]
+
+
+def _over(below: str, above: str) -> str:
+    """Text drawn over another: what is drawn later gives way to what stands there already."""
+    width = max(len(below), len(above))
+    pairs = zip(below.ljust(width), above.ljust(width), strict=True)
+    return "".join(mark if mark != " " else other for mark, other in pairs)
+
+
+def _moves(moves: Sequence[Mapping[str, Any]], incident: Mapping[str, Any]) -> list[str]:
+    """Which ranks went where, why, and what was done before the switch, while training went on."""
+    lines = ["", "  moved, while training went on"] if moves else []
+    for move in moves:
+        lines.append(
+            f"    rank {move['rank']}: worker {move['source']} -> {move['target']}: {move['reason']}"
+        )
+        ahead = []
+        if move.get("copied_bytes"):
+            ahead.append(f"{size(move['copied_bytes'])} copied ahead in {_seconds(move.get('copy_s'))}")
+        if move.get("asked_s") is not None and incident.get("opened_s") is not None:
+            ahead.append(f"{_seconds(incident['opened_s'] - move['asked_s'])} from the request to the switch")
+        lines += [f"      {', '.join(ahead)}"] if ahead else []
+    return lines
+
+
+# ---- evidence -----------------------------------------------------------------------------------
+
+
+def _stands(incident: Mapping[str, Any]) -> list[str]:
+    """How the ranks stood when the generation ended: those that did not live first, then by their wait."""
+    stands: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("stands") or []
+    if not stands:
+        return []
+    generation = (incident.get("gathered") or {}).get("generation")
+    # Its agent may have been asked before it had noted the end.
+    ends = {
+        victim["worker"]: say_status(victim["status"])
+        for victim in incident.get("victims", ())
+        if victim.get("status") is not None
+    }
+    lines = ["", f"  how the ranks stood at the end of generation {generation}"]
+    for stand in stands[:MAX_STANDS]:
+        doing = f"step {stand['step']}, phase {str(stand['phase']).lower()}"
+        if not stand["alive"]:
+            doing += f", dead ({stand.get('ended') or ends.get(stand['worker'], 'not known how')})"
+        elif stand.get("state") == "T":
+            doing += ", stopped"
+        elif stand["waited_s"]:
+            doing += f", waited {stand['waited_s']:.3f} s"
+        where = f", in {stand['at']}" if stand.get("at") else ""
+        lines.append(
+            f"    rank {stand['rank']:<4} worker {stand['worker']:<4} on {stand['node']}: {doing}{where}"
+        )
+    if len(stands) > MAX_STANDS:
+        lines.append(f"    ... and {len(stands) - MAX_STANDS} more (--json has them)")
+    return lines
+
+
+def _seen(evidence: Mapping[str, Any]) -> list[str]:
+    """What the agents told of suspects before anything was decided, by worker."""
+    lines: list[str] = []
+    for worker, facts in evidence.items():
+        lines += ["", f"  seen of worker {worker} before the decision"]
+        for name, value in facts.items() if isinstance(facts, Mapping) else [("said", facts)]:
+            if isinstance(value, list):
+                lines += [f"    {name}:", *(f"      {line}" for line in value)]
+            else:
+                text = value if isinstance(value, str) else json.dumps(value)
+                lines.append(f"    {name}: {text}")
+    return lines
+
+
+def _files(incident: Mapping[str, Any]) -> list[str]:
+    nodes: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("nodes") or []
+    if not nodes:
+        return []
+    lines = ["", "  evidence (under each node's run directory; `keepstep incidents bundle` packs it)"]
+    asked = [node for node in nodes if len(node) > 1]
+    for node in asked:
+        if "error" in node:
+            lines.append(f"    {node['node']}: none ({node['error']})")
+            continue
+        lines.append(f"    {node['node']}: {node['folder']}/")
+        lines += [f"    {'':>{len(node['node'])}}  {folder}/" for folder in node.get("workers") or ()]
+        lines += [f"      kernel: {line}" for line in (node.get("notable") or ())[-5:]]
+    if len(asked) < len(nodes):
+        lines.append(f"    and on {len(nodes) - len(asked)} nodes that were not asked to tell of it")
+    return lines
+
+
+# ---- words --------------------------------------------------------------------------------------
+
+
+def _would(incident: Mapping[str, Any]) -> str:
+    """What mode observe decided and did not do."""
+    return str((incident.get("would") or {}).get("text", ""))
+
+
+def _blame(incident: Mapping[str, Any]) -> str:
+    """Who stood outside; that nobody did is news only where nobody is known to be lost."""
+    blame = incident.get("blame") or {}
+    return "" if blame.get("kind") == "nobody" and incident.get("victims") else str(blame.get("text", ""))
+
+
+def _decision(incident: Mapping[str, Any]) -> str:
+    replaced = incident.get("replacements") or {}
+    generations = incident.get("generations") or []
+    if not generations:
+        return "none yet" if incident["state"] == "open" else "none"
+    who = (
+        ", ".join(f"rank {rank} to worker {worker}" for rank, worker in replaced.items())
+        or "the same workers"
+    )
+    return f"generation {generations[-1]}: {who}"
+
+
+def _outcome(incident: Mapping[str, Any]) -> str:
+    if incident["state"] == "open":
+        return "open"
+    words = {
+        "rebuilt": "rebuilt from live copies",
+        "same_map": "resumed with the same workers",
+        "restarted_in_setup": "restarted from the script's start (setup)",
+        "rollback": "rolled back",
+        "unresolved": "not resolved",
+        "observed": "observed only",
+        "after_training": "not repaired: all steps were finished",
+        "unprotected": "not repaired: protection was off",
+    }
+    outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
+    return outcome if incident.get("bit_exact", True) else f"{outcome}, not bit for bit"
+
+
+def _to_do(incident: Mapping[str, Any]) -> str:
+    """For whoever was paged; the runbook has more."""
+    if incident["state"] == "open":
+        return 'look again in a minute; if it stays open: docs/operations.md, "Alert: incident open"'
+    words = _TO_DO.get(str(incident.get("resolution")), "")
+    return words if incident.get("bit_exact", True) else f'{words}; docs/operations.md, "Alert: inexact"'
+
+
+def _copied(incident: Mapping[str, Any]) -> str:
+    count = incident.get("transfer_bytes") or 0
+    return f"{size(count)} of state{' at the switch' if _is_move(incident) else ''}" if count else ""
+
+
+def _verdict(incident: Mapping[str, Any]) -> str | None:
+    """What the ranks agreed on; after a move that nothing disturbed, only where it happened."""
+    if incident.get("resolution") == "moved" and incident.get("target") is not None:
+        return f"all ranks switched after {counted(incident['target'], 'committed step')}"
+    verdict: str | None = incident.get("verdict")
+    return verdict
+
+
+def _is_move(incident: Mapping[str, Any]) -> bool:
+    """A planned move in which nobody died."""
+    return incident.get("cause") == "migration" and not incident.get("victims")
+
+
+def _clock(incident: Mapping[str, Any]) -> str:
+    when = incident.get("time_s")
+    return "" if when is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(when))
+
+
+def _seconds(value: float | None) -> str:
+    return "-" if value is None else f"{value:.3f} s"

@@ -1,0 +1,124 @@
+"""`keepstep logs -f`: lines as they come, over nodes that join and a controller that comes back, until the job's end.
+
+The end is what the ledger says. A controller that is gone without one may be started again while training goes on.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import typer
+
+from keepstep.agent.logs.reader import Line, Query, workers_with_logs
+from keepstep.cli.commands.logs import left_behind, nodes_now, tell_elsewhere, tell_missing
+from keepstep.client.job import Job, JobElsewhere, NoAnswer, status_of
+from keepstep.client.logs import Story, Stream, from_files, from_node
+
+INTERVAL_S = 0.5
+AWAY_INTERVAL_S = 2.0  # the whole ledger is read each time
+# How long a controller may be away: agents go on for 600 s without one unless told otherwise.
+AWAY_LIMIT_S = 600.0
+NOTHING_LEFT_LIMIT_S = 5.0  # a job that ended with its controller: its last entry may still be written
+ELSEWHERE_LIMIT_S = 60.0  # most likely the job has ended, and no ledger lies here that would say so
+
+
+class Follower:
+    """Shows the lines of one job with `show`, each once."""
+
+    def __init__(self, found: Job, query: Query, show: Callable[[Line], None]) -> None:
+        self._found = found
+        self._query = query
+        self._show = show
+        self._nodes: dict[str, Stream] = {}
+        self._files = None if isinstance(found, JobElsewhere) else Stream("", from_files(found.path, query))
+        self._story = Story([self._files] if self._files is not None else [])
+        self._missing: set[str] = set()  # nodes that gave nothing at the last look
+        self._away_since_s: float | None = None
+
+    def run(self) -> None:
+        """Until the job is over. Raises NoAnswer when its controller stays away."""
+        while True:
+            status = self._look()  # asked first: what was written before its end is still shown
+            live = status is not None and status["live"]
+            if status is not None and live:
+                self._welcome(status)
+            if live or not self._nodes:  # a controller that is silent keeps whoever asks it for nodes waiting
+                for line in self._story.lines():
+                    self._show(line)
+            over = status is not None and status["exit_code"] is not None
+            if over and (isinstance(self._found, JobElsewhere) or not live):
+                self._show_rest()
+                return
+            if live:
+                self._away_since_s = None
+                self._tell_failed()
+            elif self._gives_up(status):
+                return
+            time.sleep(INTERVAL_S if live else AWAY_INTERVAL_S)
+
+    def _look(self) -> Mapping[str, Any] | None:
+        try:
+            return status_of(self._found, most=1)
+        except NoAnswer:
+            return None
+
+    def _welcome(self, status: Mapping[str, Any]) -> None:
+        """Read from nodes that are new. One that is alone and writes here needs nobody to be asked."""
+        nodes = nodes_now(status)
+        if (
+            not isinstance(self._found, JobElsewhere)
+            and len(nodes) == 1
+            and workers_with_logs(self._found.path)
+        ):
+            return
+        for node in nodes:
+            if node not in self._nodes and self._query.node in (None, node):
+                stream = self._nodes[node] = Stream(node, from_node(self._found, node, self._query))
+                if self._files is not None:  # its logs may lie here, and have been shown
+                    stream.cursors = dict(self._files.cursors)
+                self._story.add(stream)
+
+    def _tell_failed(self) -> None:
+        failed = {name for name, stream in self._nodes.items() if stream.failed}
+        tell_missing(self._nodes[name] for name in sorted(failed - self._missing))
+        self._missing = failed
+
+    def _gives_up(self, status: Mapping[str, Any] | None) -> bool:
+        """Say once that the controller is away. True, or NoAnswer raised, when it is no longer waited for."""
+        now_s = time.monotonic()
+        if self._away_since_s is None:
+            self._away_since_s = now_s
+            typer.echo("keepstep: the controller is away: lines go on when it is back", err=True)
+        away_s = now_s - self._away_since_s
+        if status is None:
+            if away_s >= ELSEWHERE_LIMIT_S:
+                self._show_rest()
+            return away_s >= ELSEWHERE_LIMIT_S
+        if status["state"] == "lost" and status["again"] is None and away_s >= NOTHING_LEFT_LIMIT_S:
+            raise NoAnswer(
+                f"the controller of {self._found} is gone, and the job with it: no end was written"
+            )
+        if away_s >= AWAY_LIMIT_S:
+            raise NoAnswer(
+                f"the controller of {self._found} has been away for {away_s:.0f} s: see keepstep status"
+            )
+        return False
+
+    def _show_rest(self) -> None:
+        """The job is over: its last lines, finished or not, as far as they lie here."""
+        if isinstance(self._found, JobElsewhere):
+            typer.echo(
+                f"keepstep: {self._found} answers no more: its last lines lie in the run directories",
+                err=True,
+            )
+            return
+        last = Stream("", from_files(self._found.path, dataclasses.replace(self._query, whole=False)))
+        last.cursors = self._story.cursors()
+        brought = [] if self._nodes else left_behind(self._found, self._query)
+        for line in Story([last, *brought]).lines():
+            self._show(line)
+        if self._nodes:  # their lines were shown as they came
+            tell_elsewhere(self._found, self._query, "perhaps without the last lines of")

@@ -1,0 +1,153 @@
+"""Where `keepstep logs` gets its lines: the run directory's files, every node through the controller, what it kept of them.
+
+Both give batches with cursors, so that memory stays bounded and a follower goes on where it was. It does
+not know how lines are shown.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import heapq
+import json
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from keepstep.agent.logs.reader import Batch, Line, Query, read_batch, workers_with_logs
+from keepstep.client.job import Job, NoAnswer, fetch
+from keepstep.ledger.rundir import NotForYou, RunDirectory
+from keepstep.ledger.store import LedgerReader
+
+ANSWER_TIMEOUT_S = 20.0
+MAX_ANSWER_BYTES = 16 << 20
+
+Read = Callable[[dict[str, int]], Batch]
+
+
+def from_files(run_dir: Path, query: Query) -> Read:
+    """Lines of the logs that lie here. Raises NotForYou when they are another user's."""
+    logs = run_dir / "logs"
+    for path in (logs, *logs.glob("worker-*.std*")):
+        if path.exists() and not os.access(path, os.R_OK):
+            raise NotForYou(path)
+    return lambda cursors: read_batch(run_dir, query, cursors)
+
+
+def nodes_told(run: RunDirectory) -> dict[str, bool]:
+    """Every node that ever had a worker, as the ledger tells, and whether a log of one of them lies in `run`."""
+    here = set(workers_with_logs(run.path))
+    nodes: dict[str, bool] = {}
+    with LedgerReader(run.ledger) as reader:
+        for entry in reader.entries():
+            if entry.kind == "note" and (note := entry.value()).get("about") == "worker":
+                nodes[note["node"]] = nodes.get(note["node"], False) or note["worker"] in here
+    return nodes
+
+
+def from_node(job: Job, node: str, query: Query) -> Read:
+    """Lines of one node's logs, asked through whichever controller the job has then. Reading raises NoAnswer."""
+
+    def read(cursors: dict[str, int]) -> Batch:
+        if (address := job.address()) is None:
+            raise NoAnswer("it has no controller that could ask")
+        about = json.dumps({**dataclasses.asdict(query), "cursors": cursors})
+        path = f"/api/nodes/{quote(node, safe='')}/logs?about={quote(about)}"
+        try:
+            value: Any = json.loads(fetch(address, path, MAX_ANSWER_BYTES, ANSWER_TIMEOUT_S))
+            lines = [Line.from_list(line) for line in value["lines"]]
+            after = {str(name): int(at) for name, at in value["cursors"].items()}
+            return Batch(lines, after, bool(value["more"]))
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise NoAnswer(f"node {node} answers with no lines: {error}") from None
+
+    return read
+
+
+def brought_here(run: RunDirectory, query: Query) -> list[Stream]:
+    """The last lines of nodes whose logs lie elsewhere, as the controller kept them when the job ended."""
+    away = [node for node, here in nodes_told(run).items() if not here and query.node in (None, node)]
+    return [
+        Stream(node, _from_last_lines(path, query))
+        for node in away
+        if (path := run.last_lines_of(node)).exists()
+    ]
+
+
+def _from_last_lines(path: Path, query: Query) -> Read:
+    def read(_: dict[str, int]) -> Batch:
+        try:
+            lines = [Line.from_list(value) for value in json.loads(path.read_bytes())]
+        except (OSError, ValueError, TypeError) as error:
+            raise NoAnswer(f"{path} cannot be read: {error}") from None
+        wanted = [
+            line for line in lines if line.time_ns >= query.since_ns and query.rank in (None, line.rank)
+        ]
+        return Batch(wanted, {}, False)
+
+    return read
+
+
+class Stream:
+    """All that one source has, read on from where it was; `failed` says why it gives no more."""
+
+    def __init__(self, name: str, read: Read) -> None:
+        self.name = name
+        self.cursors: dict[str, int] = {}
+        self.failed = ""
+        self._read = read
+
+    def lines(self) -> Iterator[Line]:
+        """Lines that are there now, a batch at a time; the cursors move with each batch."""
+        while True:
+            try:
+                batch = self._read(self.cursors)
+            except NoAnswer as error:
+                self.failed = str(error)
+                return
+            self.failed = ""
+            yield from batch.lines
+            self.cursors = batch.cursors
+            if not batch.more:
+                return
+
+
+class Story:
+    """What several sources have, by time, each line once.
+
+    Nodes that share a run directory all have the same lines: those of a worker come from one of them, and from
+    another when that one fails.
+    """
+
+    def __init__(self, streams: list[Stream]) -> None:
+        self._streams = list(streams)
+        self._tellers: dict[int, Stream] = {}  # by worker
+
+    def add(self, stream: Stream) -> None:
+        """One more source."""
+        self._streams.append(stream)
+
+    def lines(self) -> Iterator[Line]:
+        """All that is there now."""
+        told = heapq.merge(*map(_signed, self._streams), key=lambda entry: entry[0].time_ns)
+        for line, stream in told:
+            teller = self._tellers.get(line.worker)
+            if teller is None or teller.failed:
+                teller = self._tellers[line.worker] = stream
+            if teller is stream:
+                yield line
+
+    def cursors(self) -> dict[str, int]:
+        """Where each worker's files are to be read on."""
+        found: dict[str, int] = {}
+        for stream in self._streams:
+            for name, at in stream.cursors.items():  # "3.stdout"
+                if self._tellers.get(int(name.partition(".")[0]), stream) is stream:
+                    found[name] = at
+        return found
+
+
+def _signed(stream: Stream) -> Iterator[tuple[Line, Stream]]:
+    for line in stream.lines():
+        yield line, stream

@@ -1,0 +1,61 @@
+"""Count the GPUs that workers can use, and warn when a node has more slots than that."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+
+from keepstep.core.replicas.formatting import counted
+from keepstep.errors import UsageError
+
+DRIVER = "libcuda.so.1"
+TIMEOUT_S = 60.0
+_NO_GPU = (34, 100)  # CUDA_ERROR_STUB_LIBRARY, CUDA_ERROR_NO_DEVICE
+_QUERY = f"""
+import ctypes
+driver, count = ctypes.CDLL({DRIVER!r}), ctypes.c_int()
+print(driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)), count.value)
+"""
+
+
+def visible_gpus() -> int:
+    """Ask the driver, which accounts for CUDA_VISIBLE_DEVICES, device cgroups and MIG.
+
+    The query runs in a subprocess, because it keeps the GPUs open and can hang on a faulty one.
+
+    Raises:
+        UsageError: If the driver is installed but does not work.
+    """
+    try:
+        ctypes.CDLL(DRIVER)
+    except OSError:
+        return 0
+    try:
+        output = subprocess.check_output([sys.executable, "-I", "-S", "-c", _QUERY], timeout=TIMEOUT_S)
+        status, count = map(int, output.split()[-2:])
+    except (OSError, ValueError, subprocess.SubprocessError):
+        raise UsageError("the NVIDIA driver did not answer: check nvidia-smi") from None
+    if status and status not in _NO_GPU:
+        raise UsageError(f"the NVIDIA driver failed with CUDA error {status}: check nvidia-smi")
+    return count
+
+
+def warn_of_shortage(slots: int, say: Callable[[str, str], None]) -> None:
+    """Check in the background, since the driver can take seconds. Not an error: the job may train on the CPU."""
+
+    def check() -> None:
+        with contextlib.suppress(UsageError):  # workers that need the driver report its failure
+            if 0 < (gpus := visible_gpus()) < slots:
+                say(
+                    f"this node has {slots} slots but {counted(gpus, 'visible GPU')}. In a GPU job, each rank "
+                    "and each spare needs its own GPU: lower --nproc-per-node, --spares or --slots, or add a "
+                    "--spare-node. To train on the CPU, set CUDA_VISIBLE_DEVICES to an empty value.",
+                    "warning",
+                )
+
+    if slots > 1:
+        threading.Thread(target=check, name="keepstep-gpu-count", daemon=True).start()

@@ -1,0 +1,95 @@
+"""Which health sources run on this node, and what each is told: `--sources` and the `[sources]` table."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from keepstep.config.settings import DEFAULT_FILE, SOURCES
+from keepstep.errors import UsageError
+
+
+@dataclass(frozen=True, slots=True)
+class SourceOptions:
+    """`names`: those to try. `asked`: the user named them, so what they lack is said. `settings`: by source."""
+
+    names: tuple[str, ...] = SOURCES
+    asked: bool = False
+    settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+
+    def of(self, source: str, key: str, default: Any = None) -> Any:
+        """One setting of one source."""
+        return self.settings.get(source, {}).get(key, default)
+
+
+DEFAULT_SOURCES = SourceOptions()
+
+
+def _text(value: Any) -> str | None:
+    return None if isinstance(value, str) and value.strip() else "must be text"
+
+
+def _address(value: Any) -> str | None:
+    fine = isinstance(value, str) and value.startswith(("http://", "https://"))
+    return None if fine else "must begin with http:// or https://"
+
+
+def _names(value: Any) -> str | None:
+    fine = isinstance(value, dict) and all(
+        isinstance(kind, str) and 0 < len(kind) <= 64 for kind in value.values()
+    )
+    return None if fine else "must be a table: the metric's name = what the signal is to be called"
+
+
+# What [sources.NAME] may hold: key -> what is wrong with a value, or None.
+TABLE: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
+    "host": {},
+    "kernel": {"file": _text, "gpus": _text},
+    "nvml": {},
+    "report": {"directory": _text},
+    "prometheus": {"url": _address, "file": _text, "metrics": _names},
+    "infiniband": {"root": _text},
+    "slurm": {"node": _text},
+    "kubernetes": {"url": _address, "file": _text, "node": _text},
+}
+assert set(TABLE) == set(SOURCES)
+
+
+def choose_sources(
+    settings: Mapping[str, Any],
+    given: Mapping[str, str | None],
+    environ: Mapping[str, str],
+    directory: Path,
+) -> SourceOptions:
+    """Resolve and check. Raises UsageError with one line."""
+    named: tuple[str, ...] = settings["sources"]
+    table = _table(given.get("config") or environ.get("KEEPSTEP_CONFIG"), directory)
+    if named == ("none",):
+        return SourceOptions((), settings=table)
+    if named == ("auto",):
+        return SourceOptions(settings=table)
+    return SourceOptions(named, asked=True, settings=table)
+
+
+def _table(named: str | None, directory: Path) -> dict[str, dict[str, Any]]:
+    path = Path(named) if named else directory / DEFAULT_FILE
+    try:
+        content = tomllib.loads(path.read_text(encoding="utf-8")).get("sources", {})
+    except (OSError, ValueError):
+        return {}  # said where the other settings are read
+    if not isinstance(content, dict):
+        raise UsageError(f"{path}: sources must be a table")
+    for source, table in content.items():
+        if source not in TABLE:
+            raise UsageError(f"{path}: unknown source {source[:40]} in [sources]: {', '.join(SOURCES)}")
+        if not isinstance(table, dict):
+            raise UsageError(f"{path}: sources.{source} must be a table")
+        for key, value in table.items():
+            if key not in TABLE[source]:
+                raise UsageError(f"{path}: unknown setting {key[:40]} in [sources.{source}]")
+            if (wrong := TABLE[source][key](value)) is not None:
+                raise UsageError(f"{path}: {key} in [sources.{source}] {wrong}")
+    return content

@@ -1,0 +1,412 @@
+"""What one `keepstep run` or `keepstep controller` was asked for, checked as a whole: the script is there, the numbers fit together."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import secrets
+import shutil
+import signal
+import socket
+import time
+from collections.abc import Iterable, Mapping, MutableMapping
+from dataclasses import dataclass, field, replace
+from importlib.machinery import PathFinder, all_suffixes
+from pathlib import Path
+from typing import Any, Literal
+
+from keepstep.agent.metrics_listener import MetricsAddress
+from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
+from keepstep.config.auth import Trust, choose_controller, choose_trust, token_is_missing
+from keepstep.config.failover_state import Estate
+from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, choose_sources
+from keepstep.config.node_rank import find_node_rank
+from keepstep.config.policy_file import read_policy
+from keepstep.config.settings import DEFAULT_SIGNALS, resolve
+from keepstep.config.telemetry import Telemetry, choose_metrics, choose_telemetry
+from keepstep.config.torchrun_flags import exported, ranks_filter
+from keepstep.core.policy.rules import Policy
+from keepstep.core.replicas.formatting import counted
+from keepstep.errors import UsageError
+from keepstep.ledger.rundir import DEFAULT_PARENT
+
+Launch = Literal["script", "module", "program"]
+LOOPBACK = "127.0.0.1"
+# Defaults of --shutdown-timeout. After a failure, ranks blocked in a collective have nothing to wait for.
+SIGNAL_GRACE_S, FAILURE_GRACE_S = 30.0, 5.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOptions:
+    """What this machine offers.
+
+    `advertise`: as the user named it; None: the address that leads to the controller. `name`: None makes it
+    from that address (a machine's own name is no identity: images are cloned, and one may run two agents).
+    """
+
+    name: str | None
+    slots: int
+    labels: Mapping[str, str]
+    advertise: str | None
+    peer_port: int
+    run_dir: Path | None
+    stop_grace_s: float
+    join_timeout_s: float
+    isolation_timeout_s: float
+    drain_grace_s: float | None  # None: scaled with the workload
+    drain_signal: signal.Signals
+    shown_slots: frozenset[int] | None = None
+    metrics: MetricsAddress | None = None
+    sources: SourceOptions = DEFAULT_SOURCES
+    signal_grace_s: float = SIGNAL_GRACE_S
+    signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
+    numa_binding: str | None = None
+    unranked: bool = False  # a launcher without a node rank; several may share one address
+    trust: Trust
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunOptions:
+    """Everything that `keepstep run` and `keepstep controller` need, resolved and checked.
+
+    `endpoint`: where nodes find the controller; None for a job on this machine alone. `bind`: where the
+    controller listens. `node`: this machine's part; None where only the controller runs. `job_named`: the user
+    gave the job its name. `estate`: of the controller whose place this one takes.
+    """
+
+    script: str
+    args: tuple[str, ...]
+    launch: Launch
+    world_size: int
+    nnodes: int
+    node_rank: int
+    ranks_per_node: int
+    spares: int
+    replace_unit: Literal["rank", "node"]
+    mode: Literal["run", "observe"]
+    job: str
+    job_named: bool
+    run_dir: Path
+    endpoint: Endpoint | None
+    bind: Endpoint
+    spare_timeout_s: float
+    spare_check_s: float
+    spare_memory_bytes: int
+    fill_grace_s: float
+    slurm_borrow: str | None
+    slurm_partition: str
+    stop_grace_s: float
+    max_restarts: int | None
+    takeover_s: float
+    policy: Policy
+    record_limit_bytes: int
+    record_ack_s: float
+    preload: str
+    tee: str
+    redirects: str
+    trust: Trust
+    telemetry: Telemetry
+    node: NodeOptions | None
+    estate: Estate | None = None
+    hang_timeout_s: float | None = None
+    replica_check_steps: int = 100
+    timeouts: Mapping[str, float] = field(default_factory=dict)
+    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
+    signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
+    env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
+    rank_inferred: bool = False  # --node-rank was not given
+    reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
+
+    @property
+    def outlived(self) -> bool:
+        """Whether there may be workers that outlive this process: then another one can take the run up."""
+        return self.node is None or self.endpoint is not None
+
+    @property
+    def joins(self) -> bool:
+        """Whether the controller is another node's."""
+        return self.node_rank > 0
+
+
+def as_typed(parameters: Mapping[str, Any]) -> dict[str, str | None]:
+    """A command's flags as text; one that was not given is absent, a switch that is off is None."""
+    return {
+        key: (None if value is False else str(value))
+        for key, value in parameters.items()
+        if value is not None
+    }
+
+
+def choose(
+    given: Mapping[str, str | None],
+    *,
+    script: str | None,
+    args: tuple[str, ...],
+    launch: Launch,
+    both: bool,
+    environ: MutableMapping[str, str],
+    directory: Path,
+    controller_only: bool = False,
+) -> RunOptions:
+    """Resolve and check. Raises UsageError with one line about the first thing that is wrong."""
+    settings = resolve(given, environ, directory, given.get("config"))
+    command = "controller" if controller_only else "run"
+    if both:
+        raise UsageError("--module and --no-python exclude each other")
+    if not script:
+        raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
+    if not controller_only:  # a controller's machine need not have the script
+        check_script(script, launch)
+    nnodes, per_node, spares = settings["nnodes"], settings["nproc_per_node"], settings["spares"]
+    endpoint, known_rank = (None, 0) if controller_only else _meeting(settings, given, nnodes, environ)
+    node_rank = 1 if known_rank is None else known_rank
+    bind = settings["bind"] or endpoint or Endpoint(LOOPBACK, settings["controller_port"])
+    trust = choose_trust(given, settings, environ)
+    if (
+        trust.token is None
+        and (nnodes > 1 or not _stays_here(bind))
+        and not (controller_only and _stays_here(bind))
+    ):
+        raise token_is_missing("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
+    node = None
+    if not controller_only:
+        sources = choose_sources(settings, given, environ, directory)
+        node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=known_rank)
+    # torchrun accepts any text as an id, while a job's name is part of file names.
+    rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
+    job = settings["job"] or rdzv_id or make_job_name(script)
+    named = bool(settings["job"] or rdzv_id)
+    run_dir = settings["log_dir"] or directory / (environ.get("PET_LOG_DIR") or DEFAULT_PARENT) / job
+    if node is not None and node_rank > 0 and (named or settings["log_dir"] is not None):
+        node = replace(node, run_dir=run_dir)
+    return RunOptions(
+        script=script,
+        args=args,
+        launch=launch,
+        world_size=nnodes * per_node,
+        nnodes=nnodes,
+        node_rank=node_rank,
+        ranks_per_node=per_node,
+        spares=spares,
+        replace_unit=settings["replace_unit"],
+        mode=settings["mode"],
+        job=job,
+        job_named=named,
+        run_dir=run_dir,
+        endpoint=endpoint,
+        bind=bind,
+        spare_timeout_s=settings["spare_timeout"],
+        spare_check_s=settings["spare_check"],
+        spare_memory_bytes=settings["spare_memory"],
+        fill_grace_s=settings["fill_grace"],
+        slurm_borrow=settings["slurm_borrow"],
+        slurm_partition=settings["slurm_partition"],
+        stop_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
+        max_restarts=settings["max_restarts"],
+        hang_timeout_s=settings["hang_timeout"],
+        replica_check_steps=settings["replica_check_steps"],
+        timeouts=settings["timeouts"],
+        state_transport=settings["state_transport"],
+        takeover_s=settings["takeover_timeout"],
+        policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
+        record_limit_bytes=settings["record_limit"],
+        record_ack_s=settings["record_ack"],
+        preload=settings["preload"],
+        tee=settings["tee"],
+        redirects=settings["redirects"],
+        trust=trust,
+        telemetry=choose_telemetry(settings, environ),
+        node=node,
+        signals=settings["signals_to_handle"],
+        env=exported(
+            given,
+            job=job,
+            max_restarts=settings["max_restarts"],
+            signals=settings["signals_to_handle"],
+            controller_port=bind.port,
+        ),
+        rank_inferred=settings["node_rank"] is None,
+        reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
+    )
+
+
+def _grace_s(settings: Mapping[str, Any], default_s: float) -> float:
+    return default_s if settings["shutdown_timeout"] is None else float(settings["shutdown_timeout"])
+
+
+def _meeting(
+    settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int, environ: Mapping[str, str]
+) -> tuple[Endpoint | None, int | None]:
+    """Where the nodes meet and which of them this is; torchrun's static flags serve as well."""
+    endpoint, node_rank = settings["rdzv_endpoint"], settings["node_rank"]
+    spare = settings["spare_node"] or (node_rank or 0) >= nnodes
+    if nnodes == 1 and not spare:
+        return settings["bind"], 0  # other nodes may still offer spares to one that listens
+    if endpoint is None and given.get("master_addr") is not None:
+        port = given.get("master_port") or str(MASTER_PORT)
+        try:
+            endpoint = parse_endpoint(f"{format_host(given['master_addr'] or '')}:{port}")
+        except ValueError as error:
+            raise UsageError(f"--master-addr and --master-port {error}") from None
+    if endpoint is None:
+        raise UsageError(
+            f"--nnodes {nnodes} needs --rdzv-endpoint HOST:PORT: the address of node 0, the same on every node"
+        )
+    if endpoint.port == 0:
+        raise UsageError("--rdzv-endpoint needs a port that every node knows, not 0")
+    if node_rank is None and not settings["spare_node"]:
+        node_rank = find_node_rank(endpoint, nnodes, environ, binds=settings["bind"] is not None)
+    if node_rank == 0 and settings["spare_node"]:
+        raise UsageError("node 0 hosts ranks: --spare-node belongs to the others")
+    return endpoint, node_rank
+
+
+def _node(
+    settings: Mapping[str, Any],
+    given: Mapping[str, str | None],
+    trust: Trust,
+    sources: SourceOptions,
+    *,
+    alone: bool,
+    node_rank: int | None,
+) -> NodeOptions:
+    per_node, spares = settings["nproc_per_node"], settings["spares"]
+    slots = settings["slots"]
+    if slots is None:
+        slots = per_node + spares if alone else per_node
+    spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"]
+    if alone and per_node + spares > slots:
+        raise UsageError(
+            f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} slots, --slots gives {slots}"
+        )
+    if not spare and per_node > slots:
+        raise UsageError(f"{per_node} ranks a node need {per_node} slots, --slots gives {slots}")
+    own = {} if alone else {"host": short_host()}
+    if not alone and node_rank is not None:
+        own["node_rank"] = str(node_rank)
+    if spare:
+        own["keepstep"] = "spare"
+    return NodeOptions(
+        name=settings["node"] or (None if node_rank is None else f"node{node_rank}"),
+        unranked=node_rank is None,
+        slots=slots,
+        labels={**own, **settings["labels"]},
+        advertise=settings["advertise"] or given.get("local_addr"),
+        peer_port=settings["peer_port"],
+        run_dir=None,
+        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
+        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
+        signals=settings["signals_to_handle"],
+        numa_binding=settings["numa_binding"],
+        join_timeout_s=settings["join_timeout"],
+        isolation_timeout_s=settings["isolation_timeout"],
+        drain_grace_s=settings["drain_grace"],
+        drain_signal=settings["drain_signal"],
+        shown_slots=ranks_filter(given.get("local_ranks_filter")),
+        metrics=choose_metrics(settings),
+        sources=sources,
+        trust=trust,
+    )
+
+
+def choose_agent(
+    given: Mapping[str, str | None], *, environ: MutableMapping[str, str], directory: Path
+) -> tuple[NodeOptions, Endpoint]:
+    """What `keepstep agent` needs. Raises UsageError with one line about the first thing that is wrong."""
+    settings = resolve(given, environ, directory, given.get("config"))
+    if not given.get("join"):
+        raise UsageError("which controller? keepstep agent --join HOST:PORT [OPTIONS]")
+    endpoint, trust = choose_controller(given, settings, environ)
+    sources = choose_sources(settings, given, environ, directory)
+    host = short_host()
+    labels = {"host": host, **({"keepstep": "spare"} if settings["spare_node"] else {}), **settings["labels"]}
+    node = NodeOptions(
+        name=settings["node"],
+        slots=settings["slots"] or 1,
+        labels=labels,
+        advertise=settings["advertise"],
+        peer_port=settings["peer_port"],
+        run_dir=settings["log_dir"],
+        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
+        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
+        signals=settings["signals_to_handle"],
+        numa_binding=settings["numa_binding"],
+        join_timeout_s=settings["join_timeout"],
+        isolation_timeout_s=settings["isolation_timeout"],
+        drain_grace_s=settings["drain_grace"],
+        drain_signal=settings["drain_signal"],
+        metrics=choose_metrics(settings),
+        sources=sources,
+        trust=trust,
+    )
+    return node, endpoint
+
+
+def short_host() -> str:
+    """This machine's name as a label, for people: nothing goes by it."""
+    name = "".join(c if c.isascii() and (c.isalnum() or c in "-_.") else "-" for c in socket.gethostname())
+    return name[:64] or "unknown"
+
+
+def format_host(host: str) -> str:
+    """With brackets round an IPv6 address."""
+    return f"[{host}]" if ":" in host and not host.startswith("[") else host
+
+
+def _stays_here(bind: Endpoint) -> bool:
+    return is_loopback(bind.host) or bind.host == "localhost"
+
+
+def check_script(script: str, launch: Launch) -> None:
+    """Raises UsageError when there is nothing there that could be started."""
+    if launch == "module":
+        _check_module(script)
+        return
+    if launch == "program":
+        if shutil.which(script) is None:
+            raise UsageError(f"there is no program {script} that can be run")
+        return
+    path = Path(script)
+    if not path.exists():
+        raise UsageError(f"there is no script {script}")
+    if not path.is_file():
+        raise UsageError(f"{script} is not a file: name the training script")
+    if not os.access(path, os.R_OK):
+        raise UsageError(f"cannot read {script}: permission denied")
+
+
+def _check_module(name: str) -> None:
+    """Finds it as `python -m` does, but imports nothing: a package's own code may be long or loud."""
+    top, *parts = name.split(".")
+    try:
+        # The worker's directory is on its path, the launcher's need not be.
+        spec = PathFinder.find_spec(top, [str(Path.cwd())]) or importlib.util.find_spec(top)
+    except (ImportError, ValueError):
+        spec = None
+    if spec is None:
+        raise UsageError(f"there is no module {name}")
+    folders = [Path(folder) for folder in spec.submodule_search_locations or ()]
+    for depth, part in enumerate(parts, 1):
+        is_file = _has_module(folders, part)
+        folders = [folder / part for folder in folders if (folder / part).is_dir()]
+        if not folders and not (is_file and depth == len(parts)):
+            raise UsageError(
+                f"there is no module {name}: {'.'.join([top, *parts[: depth - 1]])} has no {part}"
+            )
+        if is_file and not _has_module(folders, "__init__"):
+            folders = []  # a file beats a folder that is no regular package
+    if folders and not _has_module(folders, "__main__"):
+        raise UsageError(f"{name} is a package without __main__: name the module in it that trains")
+
+
+def _has_module(folders: Iterable[Path], name: str) -> bool:
+    return any((folder / f"{name}{suffix}").is_file() for folder in folders for suffix in all_suffixes())
+
+
+def make_job_name(script: str) -> str:
+    """Tells runs apart and sorts by time: train-20261130-221500-3f2a."""
+    stem = (
+        "".join(c if c.isascii() and c.isalnum() else "-" for c in Path(script).stem).strip("-")[:32] or "job"
+    )
+    return f"{stem}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"

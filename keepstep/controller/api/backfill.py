@@ -1,0 +1,64 @@
+"""What `keepstep fill` asks for: low-priority commands queued and taken back, refused with one line."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import BaseRoute, Route
+
+from keepstep.controller.api.bodies import object_of
+from keepstep.core.events import FillAdded, FillRemoved
+
+if TYPE_CHECKING:
+    from keepstep.controller.controller import Controller
+
+MAX_WORDS = 1000
+MAX_TEXT = 4096
+MAX_PRIORITY = 1000
+
+
+def routes(controller: Controller) -> list[BaseRoute]:
+    """`POST /api/fill` and `/api/fill/remove`; 409 with the reason when it cannot be done."""
+
+    async def put(event: FillAdded | FillRemoved) -> Response:
+        refusal = await controller.request(event)
+        if refusal is not None:
+            raise HTTPException(409, refusal)
+        return JSONResponse({"accepted": True}, status_code=202)
+
+    async def add(request: Request) -> Response:
+        return await put(_added(await object_of(request)))
+
+    async def remove(request: Request) -> Response:
+        body = await object_of(request)
+        if set(body) != {"fill"} or type(body["fill"]) is not int:
+            raise HTTPException(400, 'expected {"fill": its number}')
+        return await put(FillRemoved(fill=body["fill"]))
+
+    return [
+        Route("/api/fill", add, methods=["POST"]),
+        Route("/api/fill/remove", remove, methods=["POST"]),
+    ]
+
+
+def _added(body: dict[str, Any]) -> FillAdded:
+    known = {"command", "directory", "priority", "by"}
+    if unknown := sorted(set(body) - known):
+        raise HTTPException(400, f"unknown field {unknown[0][:40]!r}")
+    command, priority = body.get("command"), body.get("priority", 0)
+    if not isinstance(command, list) or not command or len(command) > MAX_WORDS:
+        raise HTTPException(400, f"command must be a list of 1 to {MAX_WORDS} words")
+    if not all(isinstance(word, str) and "\0" not in word for word in command) or not command[0]:
+        raise HTTPException(400, "command must consist of words without NUL, the first not empty")
+    if type(priority) is not int or abs(priority) > MAX_PRIORITY:
+        raise HTTPException(400, f"priority must be a whole number from -{MAX_PRIORITY} to {MAX_PRIORITY}")
+    texts = {}
+    for name in ("directory", "by"):
+        value = body.get(name, "")
+        if not isinstance(value, str) or len(value) > MAX_TEXT or not value.isprintable():
+            raise HTTPException(400, f"{name} must be a line of at most {MAX_TEXT} characters")
+        texts[name] = value
+    return FillAdded(command=tuple(command), priority=priority, **texts)

@@ -1,0 +1,21 @@
+"""What `keepstep health` asks: the newest readings of every node, and what the policy makes of them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import BaseRoute, Route
+
+if TYPE_CHECKING:
+    from keepstep.controller.controller import Controller
+
+
+def routes(controller: Controller) -> list[BaseRoute]:
+    """`GET /api/health`. Signals are posted to `/api/signals`."""
+
+    async def readings(request: Request) -> Response:
+        return JSONResponse({"job": controller.spec.job, **controller.health.report()})
+
+    return [Route("/api/health", readings)]

@@ -1,0 +1,450 @@
+"""The controller: receive an event, step the machine, carry out its actions in order. It decides nothing.
+
+One task steps the machine; everything else (agents, API, signals) only puts events into its queue. An
+entry of the ledger is on the disk before the actions that follow it are carried out.
+
+What the controller's shell needs of the machine that decides: `keepstep.core.job.machine.JobMachine`, or a test's own.
+
+Who has asked for something, and waits until it is in the ledger: an answer before that could be lost with the controller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from starlette.websockets import WebSocket
+
+from keepstep.controller.agents import connection as wire_side
+from keepstep.controller.agents.admission import Admission
+from keepstep.controller.agents.batching import Joining
+from keepstep.controller.agents.broadcast import Announcer
+from keepstep.controller.agents.connection import AgentLink
+from keepstep.controller.agents.heartbeats import Heartbeats
+from keepstep.controller.agents.rpc import ask_all
+from keepstep.controller.diagnostics.bandwidth import link_measured
+from keepstep.controller.diagnostics.incidents import Inquiries
+from keepstep.controller.diagnostics.log_collection import Bringing
+from keepstep.controller.diagnostics.stalls import Standstill
+from keepstep.controller.failover import Deputies, Succession, Superseded
+from keepstep.controller.health import HealthDesk
+from keepstep.controller.metrics import JobMetrics, Meter
+from keepstep.controller.persistence import Bookkeeping
+from keepstep.controller.preemption import Lending
+from keepstep.controller.shutdown import BROKEN, Farewell, last_words
+from keepstep.core import actions as act
+from keepstep.core import events as evt
+from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
+from keepstep.core.events import BorrowEvent, HealthSeen
+from keepstep.core.job.requests import Request
+from keepstep.core.policy.rules import Policy
+from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.status import live_status
+from keepstep.ledger.store import Ledger
+from keepstep.wire.messages import AgentHello, Answer, JobSpec
+
+
+class Machine(Protocol):
+    """What the shell needs of `keepstep.core.job.machine.JobMachine`."""
+
+    def step(self, event: evt.Event, now_s: float) -> list[act.Action]: ...
+
+    def next_deadline_s(self, now_s: float) -> float | None: ...
+
+    def snapshot(self, most: int | None = None) -> dict[str, Any]: ...
+
+    def replicas(self) -> dict[str, Any]: ...
+
+    def refusal(self, event: Request) -> str | None: ...
+
+    def away(self) -> frozenset[str]: ...
+
+    def to_give_back(self) -> list[act.GiveBack]: ...
+
+
+ACCEPT_S = 20.0  # a slow disk under the ledger
+
+
+class Asked:
+    """Requests on their way through the controller's loop."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, asyncio.Event] = {}
+
+    async def carried_out(self, event: Request, put: Callable[[Request], None]) -> str | None:
+        """Put it into the loop and wait for it; a line when it does not come that far in time."""
+        done = self._waiting[id(event)] = asyncio.Event()
+        put(event)
+        try:
+            await asyncio.wait_for(done.wait(), ACCEPT_S)
+        except TimeoutError:
+            return f"the controller did not get to it within {ACCEPT_S:.0f} s: see `keepstep status`, then ask again"
+        finally:
+            del self._waiting[id(event)]
+        return None
+
+    def over(self, event: object) -> None:
+        """An event, whosever it is, has been carried out."""
+        if (done := self._waiting.get(id(event))) is not None:
+            done.set()
+
+
+log = logging.getLogger("keepstep.controller")
+
+MAX_WAITING_EVENTS = 10_000
+YIELD_AFTER = 32  # events without a pause
+INQUIRY_TIMEOUT_S = 4.0
+SUPERSEDED = 75  # sysexits.h: try elsewhere
+
+
+class Controller:
+    """One job's controller. `run` returns the job's exit code.
+
+    `say(text, level)` shows one line to people. `heartbeat_timeout_s`: an agent that says nothing for so long
+    is silent. `outlived`: should this controller break, agents and training go on without it, and another one
+    takes up the ledger; otherwise everything ends with it.
+    """
+
+    def __init__(
+        self,
+        *,
+        machine: Machine,
+        spec: JobSpec,
+        token: str,
+        ledger: Ledger,
+        say: Callable[[str, str], None],
+        heartbeat_timeout_s: float = DEFAULT_TIMEOUT_S,
+        outlived: bool = False,
+        policy: Policy | None = None,
+        succession: Succession | None = None,
+    ) -> None:
+        self.token = token
+        self.spec = spec
+        self.incidents = IncidentBook()
+        self.health = HealthDesk(policy or Policy(), partial(machine.snapshot, 0), self._put)
+        self._machine, self._ledger, self._say = machine, ledger, say
+        self._outlived, self._abandoned = outlived, False
+        self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
+        self._in_a_row = 0
+        self._own_events: collections.deque[evt.Event] = collections.deque()  # of the machine's task itself
+        self._links: dict[str, AgentLink] = {}
+        self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
+        self._asked = Asked()
+        self._places: dict[int, tuple[str, int]] = {}  # worker -> node, slot
+        self._admission = Admission(spec.world_size, self._places, say)
+        self._announcer = Announcer()
+        self._joining = Joining(self._events, lambda: len(self._links))
+        self._meter = Meter()
+        self.metrics = JobMetrics(
+            job=spec.job,
+            mode=spec.mode,
+            meter=self._meter,
+            ledger=ledger,
+            picture=partial(machine.snapshot, 0),
+            incidents=self.incidents.all,
+            agents=self._agents,
+        )
+        self._end: act.EndJob | None = None
+        self.lending: Lending | None = None  # of machines, where there is a lender
+        self._measurements: set[asyncio.Task[None]] = set()
+        self._farewell = Farewell(self._links, machine.away)
+        self._ask_all = partial(ask_all, self._links)
+        self.deputies = Deputies(
+            ledger, self._ask_all, succession, links=self._links, note=self.note, say=say
+        )
+        self._books = Bookkeeping(
+            ledger, self.incidents, self._meter, self.deputies, say, self._ledger_failed
+        )
+        self._bringing = Bringing(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
+        self._inquiries = Inquiries(ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, say=say)
+        self._standstill = Standstill(
+            ask_all=self._ask_all,
+            nodes=lambda: self.nodes,
+            say=say,
+            abort=lambda reason: self.request_stop(refusal=reason),
+            hang_timeout_s=spec.hang_timeout_s,
+        )
+        entries = ledger.entries()
+        for entry in entries:
+            self._recall(entry.kind, entry.value(), entry.time_s)
+        self._resumed = bool(entries)
+        self._started_s = entries[0].time_s if entries else time.time()
+
+    def _recall(self, kind: str, body: Mapping[str, Any], time_s: float) -> None:
+        """One entry of an earlier controller."""
+        self.incidents.add(kind, body, time_s)
+        self._inquiries.resume(kind, body)
+        if kind == "note" and body.get("about") == "worker":
+            self._places[int(body["worker"])] = (str(body["node"]), int(body["slot"]))
+
+    # ---- what others may call ---------------------------------------------------------------------
+
+    def status(self, most: int | None = None) -> dict[str, Any]:
+        """The job as people see it (see `view.live_status`). `most`: of many ranks only some that stand apart."""
+        picture = self._machine.snapshot(most)
+        shown = live_status(picture, self.incidents, mode=self.spec.mode, started_s=self._started_s)
+        return {**shown, "deputies": list(self.deputies.council.deputies)}
+
+    def replicas(self) -> dict[str, Any]:
+        """Which bytes of the state have how many live twins, and where (see `keepstep.core.replicas.table`)."""
+        return {"job": self.spec.job, **self._machine.replicas()}
+
+    def _agents(self) -> tuple[int, int]:
+        """How many are connected, and how often one was late."""
+        return len(self.nodes), sum(link.late for link in self._links.values())
+
+    def slot_of(self, worker: int) -> int | None:
+        """The slot that a worker was started on."""
+        return self._places.get(worker, (None, None))[1]
+
+    def request_stop(self, signal_name: str = "", *, hard: bool = False, refusal: str = "") -> None:
+        """End the job in order; `hard` (or a second request while it ends): at once. See `StopRequested`."""
+        if hard:
+            self._farewell.hard.set()
+        if self._end is not None:
+            return
+        self.deputies.release()
+        self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal))
+
+    async def request(self, event: Request) -> str | None:
+        """What people ask for, in the ledger on return. The reason, in one line, when it cannot be done."""
+        return self._machine.refusal(event) or await self._asked.carried_out(event, self._put)
+
+    def report(self, event: BorrowEvent) -> None:
+        """What came of an order to a lender of machines."""
+        self._put(event)
+
+    def lose_agent(self, node: str, reason: str, since_s: float | None = None) -> None:
+        """An embedded agent is known to have ended, long ago perhaps: no sense in waiting for its return."""
+        self._put(evt.AgentLost(node=node, reason=reason, first_evidence_s=since_s))
+
+    async def ask(self, node: str, what: str, about: Mapping[str, Any], timeout_s: float) -> Answer:
+        """Ask one node's agent something that people want to see. Never raises: see `Answer.ok`."""
+        return (await self._ask_all((node,), what, about, timeout_s))[0]
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes whose agents are connected now."""
+        return tuple(node for node, link in self._links.items() if link.connected)
+
+    async def serve_agent(self, socket: WebSocket) -> None:
+        """The WebSocket `/agent`, for as long as one agent stays connected."""
+        hello = await wire_side.greet(socket, self.token)
+        if hello is None:
+            return
+        if self._end is None and not await self._admission.admits(hello, self._links.get(hello.node), socket):
+            return
+        too_late = self._abandoned or hello.node not in self._farewell.awaited()
+        if self._end is not None and too_late:  # perhaps since a moment ago
+            await wire_side.refuse(socket, *(wire_side.LATER if self._abandoned else wire_side.OVER))
+            return
+        link, hear = self._admit(hello), (self._hear, self._join)
+        self.deputies.met(hello, socket.scope)
+        connection = link.connection
+        left: str | None = None
+        try:
+            await self._events.put(wire_side.joined(hello))
+            left = await wire_side.converse(socket, link, self._heartbeats.welcome(link), *hear)
+        finally:
+            if link.connection == connection:  # else a newer one has been admitted
+                self._left(link, left)
+
+    # ---- the loop ---------------------------------------------------------------------------------
+
+    async def run(self) -> int:
+        """Step the machine until it ends the job, then see the agents off. Returns the exit code."""
+        tasks = [asyncio.create_task(one.run()) for one in (self._heartbeats, self.deputies)]
+        try:
+            if self._resumed:
+                self._inquiries.take_up()
+                await self._step(evt.Ticked())
+            while self._end is None:
+                event = await self._next_event()
+                if isinstance(event, act.Persist):
+                    await self._books.write([event])  # a note of ours, not the machine's affair
+                else:
+                    await self._step(event)
+            return self._end.exit_code
+        except Superseded as reason:
+            self._end, self._abandoned = act.EndJob(exit_code=SUPERSEDED, reason=str(reason)), True
+            self._say(f"{reason}: this one ends", "error")
+            self._farewell.hard.set()
+            return SUPERSEDED
+        except Exception:
+            log.exception("the controller is broken")
+            self._end, self._abandoned = BROKEN, self._outlived
+            self._say(last_words(self._outlived), "error")
+            if not self._outlived:
+                self.incidents.ended({"exit_code": BROKEN.exit_code, "reason": BROKEN.reason})
+            self._farewell.hard.set()
+            return BROKEN.exit_code
+        finally:
+            self._standstill.close()
+            self.deputies.release()
+            for task in tasks:
+                task.cancel()
+            await self._finish_inquiries()
+            if not self._abandoned:
+                await self._farewell.see_off(self._end)
+                if self.lending is not None:
+                    await self.lending.give_back(self._machine.to_give_back(), self._say, self._books.write)
+            for task in self._measurements:
+                task.cancel()
+            self._books.close()
+
+    async def _next_event(self) -> evt.Event | act.Persist:
+        if self._own_events:
+            return self._own_events.popleft()
+        if not self._events.empty():  # every event lets the machine see what is due as well
+            self._in_a_row += 1
+            if self._in_a_row % YIELD_AFTER == 0:
+                await asyncio.sleep(0)  # whoever reads and sends has a turn
+            return self._events.get_nowait()
+        now_s = time.monotonic()
+        deadline_s = self._machine.next_deadline_s(now_s)
+        if deadline_s is None:
+            return await self._events.get()
+        if deadline_s <= now_s:
+            return evt.Ticked()
+        alarm = asyncio.get_running_loop().call_later(deadline_s - now_s, self._put, evt.Ticked())
+        try:
+            return await self._events.get()
+        finally:
+            alarm.cancel()
+
+    async def _step(self, event: evt.Event) -> None:
+        if isinstance(event, evt.AgentJoined) and event.node in self._links:
+            self._links[event.node].muted = False
+        now_s = time.monotonic()
+        actions = self._machine.step(event, now_s)
+        self._meter.saw(event, actions, now_s)
+        self._standstill.saw(event)
+        await self._carry_out(actions)
+        self._asked.over(event)
+
+    async def _carry_out(self, actions: Sequence[act.Action]) -> None:
+        """In order. Entries that stand side by side reach the disk with one write."""
+        entries: list[act.Persist] = []
+        for action in actions:
+            if isinstance(action, act.Persist):
+                entries.append(action)
+                self._inquiries.wrote(action.kind, action.body)
+                continue
+            await self._books.write(entries)
+            entries = []
+            self._do(action)
+        await self._books.write(entries)
+
+    def _do(self, action: act.Action) -> None:
+        match action:
+            case act.StartWorker():
+                self._places[action.worker] = (action.node, action.slot)
+                self._send(action.node, action)
+            case act.Probe():
+                self._send(action.by, action)
+            case act.StartFill() | act.EndFill():
+                self._send(action.node, action)
+            case act.DropAgent():
+                if (link := self._links.get(action.node)) is not None:
+                    link.drop()
+            case act.MeasureLink():
+                self._measurements.add(task := asyncio.create_task(self._measure(action)))
+                task.add_done_callback(self._measurements.discard)
+            case act.FindLender() | act.TakeMachine() | act.GiveBack():
+                assert self.lending is not None
+                self.lending.carry_out(action)
+            case _ if isinstance(action, (act.StandBy, act.KillWorker, *act.FOR_ONE_WORKER)):
+                self._send(self._places.get(action.worker, ("", -1))[0], action)
+            case act.Announce() | act.AnnounceTo():
+                self._admission.told(action)
+                told = action if isinstance(action, act.Announce) else action.announce
+                self.deputies.announced(told.generation, self._places)
+                for link, data in self._announcer.bytes_for(self._links, action):
+                    self._send(link.node, data)
+            case act.SetProtected() if action.node:
+                self._send(action.node, action)
+            case act.Release() | act.SetProtected():
+                for node in self._links:
+                    self._send(node, action)
+            case act.Say():
+                self._say(action.text, action.level)
+            case act.EndJob():
+                self._end = action
+            case act.Persist():
+                raise AssertionError("entries are written by the bookkeeping")
+
+    # ---- the ledger -------------------------------------------------------------------------------
+
+    def _ledger_failed(self, reason: str) -> None:
+        self._own_events.append(evt.PersistFailed(reason=reason))
+
+    def note(self, body: dict[str, Any]) -> None:
+        """Have the machine's task write a note, between two of its steps."""
+        self._put(act.Persist(kind="note", body=body))
+
+    async def _finish_inquiries(self) -> None:
+        """Evidence of an incident with which the job ends is gathered, and all brought here, while the agents are there."""
+        if not self._farewell.hard.is_set():
+            await self._inquiries.finish(INQUIRY_TIMEOUT_S)
+        left = [self._events.get_nowait() for _ in range(self._events.qsize())]
+        await self._books.write([entry for entry in left if isinstance(entry, act.Persist)])
+        await self._bringing.bring(self.nodes, self.incidents.all(), self._places, self._farewell.hard)
+
+    async def _measure(self, action: act.MeasureLink) -> None:
+        """A spare's node towards another one; what comes of it is an event like any other."""
+        await self._events.put(await link_measured(self, action))
+
+    # ---- agents -----------------------------------------------------------------------------------
+
+    async def _hear(self, link: AgentLink, event: evt.Event | HealthSeen) -> None:
+        self._admission.check(link.node, event)
+        events = self.health.hear(link.node, event) if isinstance(event, HealthSeen) else [event]
+        for one in events:
+            await self._joining.pass_on(one)
+
+    def _join(self, node: str, event: evt.Event) -> bool:
+        return self._admission.believes(node, event) and self._joining.join(event)
+
+    def _admit(self, hello: AgentHello) -> AgentLink:
+        for worker in hello.workers:
+            self._places.setdefault(worker, (hello.node, -1))
+        link = self._links.setdefault(hello.node, AgentLink(hello.node))
+        link.pid = hello.pid
+        link.forget_unsent()  # the machine says again what counts, once it hears that the agent is back
+        self._farewell.came(hello.node)
+        return link
+
+    def _left(self, link: AgentLink, farewell: str | None) -> None:
+        """An agent's connection ended. Its workers live on, so it is given time to come back, unless it said farewell."""
+        self._farewell.left(link.node)
+        if link.connected or self._end is not None:
+            return
+        if farewell is not None:
+            self.deputies.left(link.node)
+            self.lose_agent(link.node, f"its agent has left ({farewell})")
+            return
+        self._put(evt.AgentDisconnected(node=link.node, reason="its connection ended"))
+
+    def _put(self, event: evt.Event | act.Persist) -> None:
+        with contextlib.suppress(asyncio.QueueFull):
+            self._events.put_nowait(event)
+
+    def _send(self, node: str, message: object) -> None:
+        link = self._links.get(node)
+        if link is None:
+            log.warning("no agent of node %r for %s", node, type(message).__name__)
+            return
+        if link.muted:
+            return
+        overflowed = link.overflowed
+        link.send(message)
+        if link.overflowed and not overflowed:
+            self._own_events.append(
+                evt.AgentLost(node=node, reason=f"agent of {node} takes no messages any more")
+            )

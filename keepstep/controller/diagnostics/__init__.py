@@ -1,0 +1,1 @@
+"""Collect diagnostics from the nodes: incidents, stalls, logs and bandwidth."""

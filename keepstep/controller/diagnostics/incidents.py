@@ -1,0 +1,300 @@
+"""Asks the nodes what they saw of an incident, compares what the ranks say, and has it written down.
+
+It waits until training goes on (or a moment, when it does not): recovery never waits for evidence. What
+each node keeps is its own affair; here only the summaries come together. A death that explains itself needs few of
+them: beyond some dozens of nodes the others keep their part and do not tell it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.core.detection.blame import assign_blame
+from keepstep.core.detection.desync import CallView, Finding, GroupView, RankView
+from keepstep.wire.messages import Answer
+
+log = logging.getLogger("keepstep.controller")
+
+AskAll = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Awaitable[Sequence[Answer]]]
+
+RECOVERY_WAIT_S = 1.0
+RETURN_WAIT_S = 5.0
+ANSWER_TIMEOUT_S = 8.0
+MAX_AT_ONCE = 4
+ASKED_FIRST = 64  # nodes; those that lost somebody are among them
+LONG_WAIT_S = 0.3  # whoever died after such a wait may have died of it
+MAX_WAITERS_TOLD = 64
+MAX_NOTABLE = 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Case:
+    """An incident that nobody has looked into, the generation that it ended, and where somebody was lost."""
+
+    incident: int
+    generation: int
+    cause: str
+    reason: str
+    nodes: frozenset[str]
+    victims: list[Mapping[str, Any]]  # grows when more ranks fail during recovery
+
+
+class Inquiries:
+    """One inquiry for each incident. `note` writes into the ledger, `say` tells people."""
+
+    def __init__(
+        self,
+        *,
+        ask_all: AskAll,
+        nodes: Callable[[], Sequence[str]],
+        note: Callable[[dict[str, Any]], None],
+        say: Callable[[str, str], None],
+    ) -> None:
+        self._ask_all = ask_all
+        self._nodes = nodes
+        self._note = note
+        self._say = say
+        self._generation: int | None = None
+        self._newest = 0  # incident that was looked into
+        self._victims: list[Mapping[str, Any]] = []  # of that incident
+        self._left: _Case | None = None  # what an earlier controller had not looked into
+        self._away: set[str] = set()  # nodes that it knew
+        self._over: dict[int, asyncio.Event] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._places = asyncio.Semaphore(MAX_AT_ONCE)
+        self._ending = asyncio.Event()
+
+    def wrote(self, kind: str, body: Mapping[str, Any]) -> None:
+        """An entry was written: incidents open and close, generations follow each other.
+
+        A planned move is nobody's fault, unless somebody dies in it.
+        """
+        if (new := self._news(kind, body)) is not None:
+            self._begin(new)
+        elif kind == "incident_closed" and (over := self._over.get(int(body["number"]))) is not None:
+            over.set()
+
+    def resume(self, kind: str, body: Mapping[str, Any]) -> None:
+        """An entry that an earlier controller wrote: what it has looked into, or closed, is not looked into again."""
+        if (new := self._news(kind, body)) is not None:
+            self._left = new
+        elif kind == "incident_closed" or (kind == "note" and body.get("about") == "evidence"):
+            self._left = None
+        elif kind == "note" and body.get("about") == "node":
+            self._away.add(str(body["node"]))
+        elif kind == "note" and body.get("about") == "left":
+            self._away.discard(str(body["node"]))
+
+    def take_up(self) -> None:
+        """Look into the incident that an earlier controller left open: its agents still know how the ranks stood."""
+        if self._left is not None:
+            self._begin(self._left, self._away)
+
+    def _news(self, kind: str, body: Mapping[str, Any]) -> _Case | None:
+        number = body.get("number")
+        if kind == "generation":
+            self._generation = number
+        if kind not in ("incident", "incident_phase") or self._generation is None:
+            return None
+        if number == self._newest:
+            self._victims[:] = body.get("victims") or ()
+        planned = body.get("cause") == "migration" and not body.get("victims")
+        if planned or not isinstance(number, int) or number <= self._newest:
+            return None
+        self._newest, self._victims = number, list(body.get("victims") or ())
+        return _Case(
+            incident=number,
+            generation=self._generation,
+            cause=str(body.get("cause", "")),
+            reason=str(body.get("reason", "")),
+            nodes=frozenset(str(victim.get("node")) for victim in self._victims),
+            victims=self._victims,
+        )
+
+    def _begin(self, case: _Case, away: Collection[str] = ()) -> None:
+        self._over[case.incident] = asyncio.Event()
+        task = asyncio.create_task(self._inquire(case, away), name=f"inquiry-{case.incident}")
+        self._tasks.add(task)
+        task.add_done_callback(self._done)
+
+    async def finish(self, timeout_s: float) -> None:
+        """The job ends: what is under way is brought to its end, within `timeout_s`."""
+        self._ending.set()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+        for task in self._tasks:
+            task.cancel()
+
+    def _done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("an incident's evidence could not be gathered", exc_info=error)
+
+    async def _return(self, away: Collection[str]) -> None:
+        """Agents come back to a new controller within seconds; one that does not is not waited for."""
+        until_s = time.monotonic() + RETURN_WAIT_S
+        while not self._ending.is_set() and time.monotonic() < until_s and set(away) - set(self._nodes()):
+            await asyncio.sleep(0.05)
+
+    async def _inquire(self, case: _Case, away: Collection[str]) -> None:
+        await self._return(away)
+        waits = [asyncio.create_task(event.wait()) for event in (self._over[case.incident], self._ending)]
+        await asyncio.wait(waits, timeout=RECOVERY_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()
+        nodes = sorted(self._nodes(), key=lambda node: node not in case.nodes)
+        first, others = nodes[:ASKED_FIRST], nodes[ASKED_FIRST:]
+        async with self._places:
+            told = await self._ask(case, first, ANSWER_TIMEOUT_S)
+            finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
+            if others and _explains_itself(case, finding, told):
+                await self._ask(case, others, None)
+            elif others:
+                told |= await self._ask(case, others, ANSWER_TIMEOUT_S)
+                finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
+        del self._over[case.incident]
+        self._note(_body(case, nodes, told, finding))
+        if _is_news(finding, told):
+            self._say(f"incident {case.incident}: {finding.text}", "info")
+
+    async def _ask(
+        self, case: _Case, nodes: Sequence[str], timeout_s: float | None
+    ) -> dict[str, dict[str, Any]]:
+        """Have the nodes write their evidence; what they tell of it, unless `timeout_s` is None."""
+        about = {
+            "incident": case.incident,
+            "generation": case.generation,
+            "reason": case.reason,
+            "victims": [victim["worker"] for victim in case.victims],
+        }
+        answers = await self._ask_all(nodes, "evidence", about, timeout_s)
+        return await understood_all(nodes, answers)
+
+
+async def understood_all(nodes: Sequence[str], answers: Sequence[Answer]) -> dict[str, dict[str, Any]]:
+    """Node -> its summary. Of thousands that takes seconds, in which others want to be heard."""
+    return await asyncio.to_thread(
+        lambda: {node: understood(answer) for node, answer in zip(nodes, answers, strict=False)}
+    )
+
+
+def understood(answer: Answer) -> dict[str, Any]:
+    """A node's summary; {"error": why} when there is none."""
+    if not answer.ok:
+        return {"error": answer.detail}
+    try:
+        value = json.loads(answer.data)
+    except ValueError:
+        return {"error": "the answer is not JSON"}
+    return value if isinstance(value, dict) else {"error": "the answer is no object"}
+
+
+def compare(told: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
+    """The rank to blame, from all nodes' summaries and the incident's victims."""
+    return assign_blame(rank_views(told), {victim["rank"]: victim["cause"] for victim in victims})
+
+
+def rank_views(told: Sequence[Mapping[str, Any]]) -> list[RankView]:
+    """Parse the nodes' summaries, skipping malformed entries."""
+    views = []
+    for summary in told:
+        for worker in summary.get("workers", ()):
+            try:
+                views.append(_view(worker))
+            except (KeyError, ValueError, TypeError):
+                log.warning("a node's summary of a worker makes no sense")
+    return views
+
+
+def _view(worker: Mapping[str, Any]) -> RankView:
+    return RankView(
+        rank=int(worker["rank"]),
+        worker=int(worker["worker"]),
+        step=int(worker["step"]),
+        phase=str(worker["phase"]),
+        state=str(worker["state"]),
+        at=str(worker["at"]),
+        died=not worker["alive"],
+        waited_s=float(worker["waited_s"]),
+        loop_exit_step=None if (left := worker.get("loop_exit_step")) is None else int(left),
+        groups=tuple(
+            GroupView(
+                identity=str(group["identity"]),
+                label=str(group["label"]),
+                size=int(group["size"]),
+                group_rank=int(group["group_rank"]),
+                entered=int(group["entered"]),
+                calls=tuple(_call(*call) for call in group["calls"]),
+            )
+            for group in worker["groups"]
+        ),
+    )
+
+
+@functools.lru_cache(maxsize=4096)  # the members of a group called the same
+def _call(sequence: int, operation: str, size: int, unended: bool, peer: int | None) -> CallView:
+    return CallView(
+        sequence=int(sequence),
+        operation=str(operation),
+        bytes=int(size),
+        open=bool(unended),
+        peer=None if peer is None else int(peer),
+    )
+
+
+def _is_news(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
+    """Whether the finding says more than the failure that the incident has already reported."""
+    dead = {w["rank"] for summary in told.values() for w in summary.get("workers", ()) if not w["alive"]}
+    if finding.kind == "outsider":
+        return not set(finding.ranks) <= dead
+    return finding.kind in ("mismatch", "deadlock")
+
+
+def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
+    """Somebody died who had not waited for anybody, and no living rank stood outside."""
+    dead = [
+        worker for summary in told.values() for worker in summary.get("workers", ()) if not worker["alive"]
+    ]
+    return (
+        case.cause in ("death", "hardware", "node")
+        and not _is_news(finding, told)
+        and all(float(worker["waited_s"]) < LONG_WAIT_S for worker in dead)
+    )
+
+
+def _body(
+    case: _Case, nodes: Sequence[str], told: Mapping[str, Mapping[str, Any]], finding: Finding
+) -> dict[str, Any]:
+    """What the ledger keeps: where the files are, who waited, what the kernel said; bounded."""
+    workers = [(node, worker) for node, summary in told.items() for worker in summary.get("workers", ())]
+    workers.sort(key=lambda entry: (entry[1]["alive"], -float(entry[1]["waited_s"])))
+    keys = ("rank", "worker", "alive", "ended", "step", "phase", "waited_s", "state", "at", "stacks_from")
+    stands = [{"node": node, **{k: worker[k] for k in keys}} for node, worker in workers[:MAX_WAITERS_TOLD]]
+    return {
+        "about": "evidence",
+        "incident": case.incident,
+        "generation": case.generation,
+        "blame": finding.body(),
+        "stands": stands,
+        "nodes": [_of_node(node, told[node]) if node in told else {"node": node} for node in nodes],
+    }
+
+
+def _of_node(node: str, summary: Mapping[str, Any]) -> dict[str, Any]:
+    if "error" in summary:
+        return {"node": node, "error": summary["error"]}
+    folders = [name for names in (summary.get("folders") or {}).values() for name in names]
+    return {
+        "node": node,
+        "folder": summary.get("folder"),
+        "workers": folders[-MAX_NOTABLE:],
+        "notable": list(summary.get("notable") or ())[-MAX_NOTABLE:],
+        "devices_from": summary.get("devices_from"),
+    }

@@ -1,0 +1,1 @@
+"""Classify failures and compute the guarantee from a ledger."""

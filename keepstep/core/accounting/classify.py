@@ -1,0 +1,301 @@
+"""What one failure was, how it ended and what it cost: a pure function of what the ledger recorded, the same for everybody.
+
+The rules stand in docs/guarantee.md, in the order of this file. In doubt a failure counts, and counts as one that
+had to be resolved: only what the script itself did, on record, leaves the figure.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+import signal
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Any
+
+from keepstep.core.process_status import OUT_OF_MEMORY
+from keepstep.core.state.migrations import POLICY
+
+HIGH, MEDIUM, LOW = "high", "medium", "low"
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+SAME_FAILURES = 3  # so often, at the same step and on more than one slot, it is the script's own
+TORN_DOWN_S = 30.0  # Slurm's KillWait
+MOST_RECOMPUTED = 1  # the step that was under way: nobody had finished it
+SETUP_STEPS = 2
+_APPLICATION_XIDS = (13, 31, 43, 45)
+_XID = re.compile(r"Xid \([^)]*\): (\d+)")
+_MACHINE = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
+
+
+class Cause(enum.StrEnum):
+    HARDWARE = "hardware"
+    NETWORK = "network"
+    HOST = "host"
+    SOFTWARE = "software of the user"
+    SCHEDULER = "scheduler"
+    OPERATOR = "operator"
+    UNKNOWN = "unknown"
+
+
+class Outcome(enum.StrEnum):
+    MIGRATED = "live migration"
+    REPLICA = "rebuilt from a replica"
+    BUDDY = "buddy memory"
+    RECONNECTED = "connected anew, nobody was lost"
+    AFTER_TRAINING = "after the last step"
+    DEGRADED = "degraded"
+    RESTARTED = "started again in setup"
+    ROLLBACK = "rollback"
+    OBSERVED = "only observed"
+    LOST = "lost"
+    OPEN = "being repaired"
+
+
+# What the ledger calls a resolution. No version writes `buddy` and `degraded` yet.
+OUTCOMES = {
+    "moved": Outcome.MIGRATED,
+    "rebuilt": Outcome.REPLICA,
+    "buddy": Outcome.BUDDY,
+    "same_map": Outcome.RECONNECTED,
+    "after_training": Outcome.AFTER_TRAINING,
+    "degraded": Outcome.DEGRADED,
+    "restarted_in_setup": Outcome.RESTARTED,
+    "rollback": Outcome.ROLLBACK,
+    "observed": Outcome.OBSERVED,
+    "unprotected": Outcome.LOST,
+    "unresolved": Outcome.LOST,
+}
+KEPT = (Outcome.MIGRATED, Outcome.REPLICA, Outcome.BUDDY, Outcome.RECONNECTED, Outcome.AFTER_TRAINING)
+
+
+@dataclass(slots=True, kw_only=True)
+class Recorded:
+    """What a ledger holds of one failure.
+
+    `incident`: as its last entry tells it, empty when the job ended without one. `end`: how the job ended, if it
+    ended with this failure. `health`: what the health source said that the policy acted on. `kernel`: lines of
+    the kernels of its nodes. `places`: node and slot of each worker. `step_s`: seconds that a step took before it.
+    `uncounted_s`: how long training that ended unheard had gone on; how many steps that were, no entry says.
+    """
+
+    number: int | None
+    time_s: float
+    entries: list[int]
+    incident: Mapping[str, Any] = field(default_factory=dict)
+    closed: bool = False
+    end: Mapping[str, Any] = field(default_factory=dict)
+    health: Mapping[str, Any] = field(default_factory=dict)
+    blame: Mapping[str, Any] = field(default_factory=dict)
+    kernel: Sequence[str] = ()
+    folders: Sequence[str] = ()
+    places: Mapping[int, tuple[str, int]] = field(default_factory=dict)
+    world_size: int = 0
+    step_s: float = 0.0
+    uncounted_s: float = 0.0
+    corrections: list[Mapping[str, Any]] = field(default_factory=list)
+
+    @property
+    def victims(self) -> Sequence[Mapping[str, Any]]:
+        return self.incident.get("victims") or ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Classified:
+    """`because`: the fact that told the cause. `counted`: it was a failure at all. `supported`: it had to be resolved.
+
+    `at_most`: what was lost depends on the script's own checkpoint, which no ledger knows; the figures are the
+    most that it can have been; with 0 `steps_lost` all of them were, and no entry counts them. `wasted_gpu_s`: one GPU a rank.
+    """
+
+    cause: Cause
+    confidence: str
+    because: str
+    outcome: Outcome
+    counted: bool
+    supported: bool
+    resolved: bool
+    steps_lost: int
+    steps_recomputed: int
+    stalled_s: float
+    wasted_gpu_s: float
+    at_most: bool
+
+
+def classify(seen: Recorded) -> Classified:
+    """Cause, outcome, cost, and whether it counts."""
+    recorded = _cause(seen)
+    cause, confidence, because = _corrected(seen) or recorded
+    outcome = _outcome(seen)
+    lost, again = int(seen.incident.get("steps_lost", 0)), int(seen.incident.get("steps_recomputed", 0))
+    at_most = outcome in (Outcome.LOST, Outcome.ROLLBACK, Outcome.OBSERVED)
+    if outcome in (Outcome.LOST, Outcome.OBSERVED):
+        lost = max(lost, int(seen.end.get("steps", 0)))
+    stalled_s = float(seen.incident.get("total_s") or 0.0)
+    exact = bool(seen.incident.get("bit_exact", True))
+    denied = any(one.get("resolved") is False for one in seen.corrections)
+    return Classified(
+        cause=cause,
+        confidence=confidence,
+        because=because,
+        outcome=outcome,
+        counted=_is_failure(seen, {recorded[0], cause}, outcome, denied=denied),
+        supported=not (cause is Cause.SOFTWARE and confidence == HIGH) and outcome is not Outcome.OBSERVED,
+        resolved=outcome in KEPT and not lost and again <= MOST_RECOMPUTED and exact and not denied,
+        steps_lost=lost,
+        steps_recomputed=again,
+        stalled_s=stalled_s,
+        wasted_gpu_s=seen.world_size * (stalled_s + (seen.uncounted_s or lost * seen.step_s)),
+        at_most=at_most and (lost > 0 or seen.uncounted_s > 0),
+    )
+
+
+def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
+    """What people asked for, and what left nothing to repair, is none, as long as it went well.
+
+    `causes`: the recorded one and what a correction says, which takes no failure out. `denied`: one says that it went wrong.
+    """
+    if outcome is Outcome.OPEN:
+        return False
+    stopped = seen.end.get("by") == "stop"
+    if not seen.incident:
+        return not stopped
+    if stopped and outcome is Outcome.LOST:
+        return not _torn_down(seen)
+    planned = seen.incident.get("cause") == "migration" and not seen.victims
+    slow = seen.health.get("source") == "straggler"
+    wanted = causes == {Cause.OPERATOR} or slow
+    return not (planned and outcome is Outcome.MIGRATED and wanted and not denied)
+
+
+def _torn_down(seen: Recorded) -> bool:
+    """The job was told to end, and its processes or their connections went first; what began long before is no part of it."""
+    told = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in seen.victims)
+    return told and float(seen.incident.get("total_s") or 0.0) <= TORN_DOWN_S
+
+
+def _outcome(seen: Recorded) -> Outcome:
+    if not seen.incident:
+        return Outcome.LOST
+    if not seen.closed:
+        return Outcome.OPEN
+    found = OUTCOMES.get(str(seen.incident.get("resolution")), Outcome.LOST)
+    if found is Outcome.AFTER_TRAINING and seen.end.get("exit_code", 0):
+        return Outcome.LOST  # what the script does behind its last step was not done
+    return found
+
+
+# ---- the cause ------------------------------------------------------------------------------------
+
+Finding = tuple[Cause, str, str]
+_OF_SOURCE = {
+    "infiniband": Cause.NETWORK,
+    "slurm": Cause.SCHEDULER,
+    "kubernetes": Cause.SCHEDULER,
+    "host": Cause.HOST,
+}
+
+
+def _corrected(seen: Recorded) -> Finding | None:
+    """A correction is nobody's measurement: its confidence never takes a failure out of the figure."""
+    told = [one for one in seen.corrections if one.get("cause") in list(Cause)]
+    if not told:
+        return None
+    return (
+        Cause(str(told[-1]["cause"])),
+        MEDIUM,
+        f"corrected by {told[-1].get('by')}: {told[-1].get('reason')}",
+    )
+
+
+def _cause(seen: Recorded) -> Finding:
+    """The first rule that applies, from the plainest evidence to the weakest."""
+    if not seen.incident:
+        return _of_end(seen.end)
+    if seen.health:
+        cause = _OF_SOURCE.get(str(seen.health.get("source")), Cause.HARDWARE)
+        sure = LOW if seen.health.get("source") == "straggler" else HIGH
+        return (
+            cause,
+            sure,
+            f"{seen.health.get('source')}: {seen.health.get('kind')} {seen.health.get('detail', '')}",
+        )
+    if (again := _same_again(seen)) is not None:
+        return again
+    for line in seen.kernel:
+        xid = _XID.search(line)
+        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _MACHINE.search(line):
+            return Cause.HARDWARE, MEDIUM, f"the kernel: {line}"
+    if seen.blame.get("kind") in ("mismatch", "deadlock"):
+        return Cause.SOFTWARE, MEDIUM, str(seen.blame.get("text"))
+    reason, kind = str(seen.incident.get("reason", "")), seen.incident.get("cause")
+    if kind == "migration" and seen.victims:  # the target's death: nobody had asked for that
+        reason, kind = str(seen.victims[0].get("reason", "")), seen.victims[0].get("cause")
+    match kind:
+        case "migration":
+            return _of_move(seen, reason)
+        case "hardware":
+            return Cause.HARDWARE, MEDIUM, reason
+        case "node":
+            return Cause.HOST, MEDIUM, reason
+        case "complaint":
+            return Cause.NETWORK, MEDIUM, reason
+        case "suspicion":
+            return _of_suspicion(seen, reason)
+        case "death":
+            return _of_death(seen.victims[0] if seen.victims else {}, reason)
+    return Cause.UNKNOWN, LOW, reason
+
+
+def _of_end(end: Mapping[str, Any]) -> Finding:
+    """The job ended with a failure that was no incident."""
+    reason, by = str(end.get("reason", "")), end.get("by")
+    if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
+        return Cause.SOFTWARE, HIGH, reason
+    return (Cause.OPERATOR, HIGH, reason) if by == "stop" else (Cause.UNKNOWN, LOW, reason)
+
+
+def _same_again(seen: Recorded) -> Finding | None:
+    """New processes on other slots that end in the same way at the same step. SIGKILL is always sent by somebody."""
+    same: dict[tuple[Any, ...], list[int]] = {}
+    for victim in seen.victims:
+        if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
+            key = (victim.get("rank"), victim.get("step"), victim.get("cause"), victim.get("status"))
+            same.setdefault(key, []).append(int(victim["worker"]))
+    for (rank, step, *_), workers in same.items():
+        places = {seen.places.get(worker) for worker in workers}
+        if len(workers) >= SAME_FAILURES and len(places) > 1:
+            text = f"rank {rank} failed {len(workers)} times at step {step}, on {len(places)} slots"
+            return Cause.SOFTWARE, HIGH, text
+    return None
+
+
+def _of_move(seen: Recorded, reason: str) -> Finding:
+    moves = (seen.incident.get("evidence") or {}).get("moves") or [{}]
+    by = str(moves[0].get("by", ""))
+    if by == "its agent":
+        return Cause.SCHEDULER, HIGH, reason
+    return (Cause.HARDWARE, MEDIUM, reason) if by == POLICY else (Cause.OPERATOR, HIGH, reason)
+
+
+def _of_suspicion(seen: Recorded, reason: str) -> Finding:
+    worker = str(seen.victims[0]["worker"]) if seen.victims else ""
+    state = ((seen.incident.get("evidence") or {}).get(worker) or {}).get("state")
+    if state == "T":
+        return Cause.OPERATOR, MEDIUM, f"somebody stopped the process: {reason}"
+    return Cause.HOST, MEDIUM if state == "D" else LOW, reason
+
+
+def _of_death(victim: Mapping[str, Any], reason: str) -> Finding:
+    """By the exit status: who ended the process, or what it did to itself."""
+    if OUT_OF_MEMORY in reason:
+        return Cause.HOST, MEDIUM, reason
+    status = victim.get("status")
+    if status is None:
+        return Cause.UNKNOWN, LOW, reason
+    if -status in STOP_SIGNALS:
+        return Cause.SCHEDULER, MEDIUM, reason
+    if status == -signal.SIGBUS:
+        return Cause.HARDWARE, MEDIUM, reason
+    if status == -signal.SIGKILL:
+        return Cause.HOST, LOW, reason
+    return Cause.SOFTWARE, MEDIUM, reason

@@ -1,0 +1,224 @@
+"""The guarantee as figures: how many failures cost no progress, of all and of those that had to be resolved, year by year.
+
+Pure. What counts was decided by `failures`; here it is only counted. No figure leaves a failure out that another
+one beside it does not show.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time
+from itertools import count
+from typing import Any
+
+from keepstep.core.accounting.classify import Classified, Outcome, Recorded, classify
+from keepstep.core.accounting.job_history import JobHistory
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms:
+    """What was agreed: shares from 0 to 1. `start_s`: in the first day of the contract; None: of the first job."""
+
+    target: float = 0.90
+    credit: float = 0.25
+    start_s: float | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("target", "credit"):
+            if not 0 <= getattr(self, name) <= 1:
+                raise ValueError(f"{name} must be from 0 to 100%, not {getattr(self, name) * 100:g}%")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """One failure of one job; `ledger`: its place in the report's list of ledgers."""
+
+    ledger: int
+    job: str
+    recorded: Recorded
+    classified: Classified
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tally:
+    """Failures and those of them that were resolved: all, and the supported ones."""
+
+    failures: int
+    resolved: int
+    supported: int
+    resolved_supported: int
+    moved_ahead: int  # of the resolved ones: moved away on a warning, before anything had failed
+
+    @classmethod
+    def of(cls, failures: Sequence[Failure]) -> Tally:
+        counted = [one.classified for one in failures if one.classified.counted]
+        supported = [one for one in counted if one.supported]
+        return cls(
+            failures=len(counted),
+            resolved=sum(one.resolved for one in counted),
+            supported=len(supported),
+            resolved_supported=sum(one.resolved for one in supported),
+            moved_ahead=sum(one.resolved and one.outcome is Outcome.MIGRATED for one in supported),
+        )
+
+    def body(self) -> dict[str, Any]:
+        return {
+            "failures": self.failures,
+            "resolved": self.resolved,
+            "rate_of_all": share(self.resolved, self.failures),
+            "supported_failures": self.supported,
+            "resolved_supported": self.resolved_supported,
+            "rate_of_supported": share(self.resolved_supported, self.supported),
+            "moved_ahead": self.moved_ahead,
+            "rate_without_moved_ahead": share(
+                self.resolved_supported - self.moved_ahead, self.supported - self.moved_ahead
+            ),
+        }
+
+
+def share(part: float, whole: float) -> float | None:
+    """None where there is nothing to have a share of."""
+    return part / whole if whole else None
+
+
+def report(
+    histories: Sequence[JobHistory], terms: Terms, from_s: float, to_s: float, now_s: float
+) -> dict[str, Any]:
+    """Everything that a report shows, as JSON takes it. Failures that began in [from_s, to_s) count (Unix time).
+
+    A contract year is judged from its first day on, whatever `from_s` leaves out. `gpu_time` and `node_uptime` are of whole jobs.
+    """
+    known = [
+        Failure(ledger=place, job=history.job, recorded=one, classified=classify(one))
+        for place, history in enumerate(histories)
+        for one in history.failures
+        if one.time_s < to_s
+    ]
+    known.sort(key=lambda one: one.recorded.time_s)
+    failures = [one for one in known if one.recorded.time_s >= from_s]
+    contract_s = min((history.begun_s for history in histories), default=now_s)
+    start = datetime.fromtimestamp(contract_s if terms.start_s is None else terms.start_s, UTC).date()
+    counted = [one.classified for one in failures if one.classified.counted]
+    histories = [one for one in histories if one.last_s >= from_s and one.begun_s < to_s]
+    first_s = min((history.begun_s for history in histories), default=now_s)
+    job_s = sum(history.last_s - history.begun_s for history in histories)
+    stalled_s = sum(one.stalled_s for one in counted)
+    member_s = sum(history.nodes.member_s for history in histories)
+    down_s = sum(history.nodes.down_s for history in histories)
+    return {
+        "from": moment(max(from_s, first_s)),
+        "to": moment(min(to_s, now_s)),
+        "terms": {"target": terms.target, "credit": terms.credit, "start": start.isoformat()},
+        "total": Tally.of(failures).body(),
+        "years": _years(known, terms, start, from_s, min(to_s, now_s)),
+        "steps_lost": sum(one.steps_lost for one in counted),
+        "steps_recomputed": sum(one.steps_recomputed for one in counted),
+        "stalled_s": stalled_s,
+        "wasted_gpu_s": sum(one.wasted_gpu_s for one in counted),
+        "at_most": any(one.at_most for one in counted),
+        "causes": dict(Counter(one.cause.value for one in counted).most_common()),
+        "outcomes": dict(Counter(one.outcome.value for one in counted).most_common()),
+        "jobs": {
+            "all": len(histories),
+            "running": sum(not history.ended for history in histories),
+            "hours": job_s / 3600,
+        },
+        "gpu_time": _gpu_time(histories),
+        "node_uptime": None if not member_s else 1 - down_s / member_s,
+        "incidents": [_line(one) for one in failures],
+    }
+
+
+def _gpu_time(histories: Sequence[JobHistory]) -> dict[str, Any]:
+    """One GPU a rank: seconds of whole jobs, what failures cost of them, and the share that they left.
+
+    `at_least`: more may have been kept, by a checkpoint that no ledger knows.
+    """
+    all_s = sum(history.world_size * (history.last_s - history.begun_s) for history in histories)
+    found = [classify(one) for history in histories for one in history.failures]
+    wasted_s = sum(one.wasted_gpu_s for one in found if one.counted)
+    return {
+        "all_s": all_s,
+        "wasted_s": wasted_s,
+        "kept": max(0.0, 1 - wasted_s / all_s) if all_s else None,
+        "at_least": any(one.at_most for one in found if one.counted),
+    }
+
+
+def _years(
+    failures: Sequence[Failure], terms: Terms, start: date, from_s: float, until_s: float
+) -> list[dict[str, Any]]:
+    """Each contract year that has begun and was not over at `from_s`; what lies before the contract is in none.
+
+    `credit`: what the year costs if it ends as it stands; `credit_due`: nothing before it is over.
+    """
+    years: list[dict[str, Any]] = []
+    for number in count():
+        first, after = _later(start, number), _later(start, number + 1)
+        begins_s, ends_s = _midnight_s(first), _midnight_s(after)
+        if begins_s >= until_s:
+            break
+        if ends_s <= from_s:
+            continue
+        tally = Tally.of([one for one in failures if begins_s <= one.recorded.time_s < ends_s]).body()
+        rate, over = tally["rate_of_supported"], ends_s <= until_s
+        met = rate is None or rate >= terms.target
+        years.append(
+            {
+                "from": first.isoformat(),
+                "before": after.isoformat(),
+                "over": over,
+                **tally,
+                "met": met,
+                "credit": 0.0 if met else terms.credit,
+                "credit_due": terms.credit if over and not met else 0.0,
+            }
+        )
+    return years
+
+
+def _later(start: date, years: int) -> date:
+    """The same day, years later; a 29 February becomes the 28th where there is none."""
+    try:
+        return start.replace(year=start.year + years)
+    except ValueError:
+        return start.replace(year=start.year + years, day=28)
+
+
+def _midnight_s(day: date) -> float:
+    return datetime.combine(day, time(), UTC).timestamp()
+
+
+def moment(time_s: float) -> str:
+    """A Unix time as people and programs read it, UTC."""
+    return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _line(failure: Failure) -> dict[str, Any]:
+    """One failure with its evidence: where in which ledger it stands, and what decided."""
+    seen, found = failure.recorded, failure.classified
+    return {
+        "ledger": failure.ledger,
+        "job": failure.job,
+        "number": seen.number,
+        "time": moment(seen.time_s),
+        "entries": seen.entries,
+        "reason": str(seen.incident.get("reason") or seen.end.get("reason") or ""),
+        "cause": found.cause.value,
+        "confidence": found.confidence,
+        "because": found.because,
+        "outcome": found.outcome.value,
+        "counted": found.counted,
+        "supported": found.supported,
+        "resolved": found.resolved,
+        "steps_lost": found.steps_lost,
+        "steps_recomputed": found.steps_recomputed,
+        "at_most": found.at_most,
+        "stalled_s": found.stalled_s,
+        "wasted_gpu_s": found.wasted_gpu_s,
+        "blame": seen.blame.get("text"),
+        "files": list(seen.folders),
+        "corrections": [dict(one) for one in seen.corrections],
+    }

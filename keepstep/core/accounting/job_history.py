@@ -1,0 +1,199 @@
+"""A job's ledger read for its failures: each with all that was recorded of it, and how long nodes were there.
+
+It judges nothing (`failures` does). A ledger without an end whose writer has been silent for too long tells of
+a failure as well: a running controller writes its head every hour.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from keepstep.core.accounting.classify import Recorded
+
+SILENT_S = 24 * 3600.0
+Line = tuple[int, float, str, Mapping[str, Any]]  # sequence, Unix time in seconds, kind, body
+
+
+@dataclass(slots=True, kw_only=True)
+class NodeTime:
+    """Seconds that nodes belonged to the job, and those of them that they were lost."""
+
+    member_s: float = 0.0
+    down_s: float = 0.0
+    _since: dict[str, tuple[bool, float]] = field(default_factory=dict)  # node -> (up, since)
+
+    def turn(self, node: str, up: bool | None, now_s: float) -> None:
+        """From now on the node is up, down, or (None) no part of the job."""
+        if node in self._since:
+            was_up, since_s = self._since.pop(node)
+            self.member_s += now_s - since_s
+            self.down_s += 0.0 if was_up else now_s - since_s
+        if up is not None:
+            self._since[node] = (up, now_s)
+
+    def close(self, now_s: float) -> None:
+        for node in list(self._since):
+            self.turn(node, None, now_s)
+
+
+@dataclass(slots=True, kw_only=True)
+class JobHistory:
+    """`ended`: by an entry that says so. Times are Unix times in seconds."""
+
+    job: str = ""
+    world_size: int = 0
+    begun_s: float = 0.0
+    last_s: float = 0.0
+    ended: bool = False
+    steps: int = 0
+    failures: list[Recorded] = field(default_factory=list)
+    nodes: NodeTime = field(default_factory=NodeTime)
+
+
+def read_history(lines: Iterable[Line], as_of_s: float) -> JobHistory:
+    """All failures of one ledger, oldest first. `as_of_s`: when this is asked."""
+    reader = _Reader()
+    for line in lines:
+        reader.take(*line)
+    return reader.finish(as_of_s)
+
+
+class _Reader:
+    def __init__(self) -> None:
+        self.history = JobHistory()
+        self._by_number: dict[int, Recorded] = {}
+        self._signals: list[Mapping[str, Any]] = []
+        self._places: dict[int, tuple[str, int]] = {}
+        self._world_s = 0.0  # when the script was started (again)
+        self._stalled_s = 0.0  # since then
+        self._last = 0
+
+    def take(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
+        history = self.history
+        history.begun_s, history.last_s = history.begun_s or time_s, time_s
+        self._last = sequence
+        match kind:
+            case "job":
+                history.job, history.world_size = str(body["job"]), int(body["world_size"])
+            case "generation":
+                if body.get("fresh"):
+                    self._world_s, self._stalled_s = time_s, 0.0
+            case "incident" | "incident_phase" | "incident_closed":
+                self._incident(sequence, time_s, kind, body)
+            case "note":
+                self._note(sequence, time_s, body)
+            case "end":
+                self._end(sequence, time_s, body)
+
+    def _incident(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
+        number = int(body["number"])
+        seen = self._by_number.get(number)
+        if seen is None:
+            seen = self._by_number[number] = Recorded(
+                number=number,
+                time_s=time_s,
+                entries=[],
+                places=self._places,
+                world_size=self.history.world_size,
+            )
+            self.history.failures.append(seen)
+        seen.entries.append(sequence)
+        seen.incident, seen.closed = body, kind == "incident_closed"
+        seen.health = self._signal_of(body)
+        if not seen.step_s:
+            steps = max((int(victim.get("step", 0)) for victim in seen.victims), default=0)
+            seen.step_s = self._pace(seen.time_s, steps)
+        if seen.closed:
+            self._stalled_s += min(float(body.get("total_s") or 0.0), time_s - self._world_s)
+        for victim in seen.victims:
+            if victim.get("cause") == "node" and kind != "incident_closed":
+                self.history.nodes.turn(str(victim["node"]), False, time_s)
+
+    def _signal_of(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        """The signal for which the policy gave a rank up or moved it: both tell its reason.
+
+        Another rank's death during the move is not put on it.
+        """
+        lost = {victim.get("rank") for victim in body.get("victims") or ()}
+        moves = (body.get("evidence") or {}).get("moves") or ()
+        reasons = [str(move.get("reason")) for move in moves if not lost or move.get("rank") in lost]
+        told = " ".join([str(body.get("reason")), *reasons])
+        for note in reversed(self._signals):
+            if str(note["reason"]) in told:
+                return dict(note["signal"])
+        return {}
+
+    def _note(self, sequence: int, time_s: float, body: Mapping[str, Any]) -> None:
+        match body.get("about"):
+            case "node":
+                self.history.nodes.turn(str(body["node"]), True, time_s)
+            case "worker":
+                self._places[int(body["worker"])] = (str(body["node"]), int(body["slot"]))
+                self.history.nodes.turn(str(body["node"]), True, time_s)
+            case "left":
+                self.history.nodes.turn(str(body["node"]), None, time_s)
+            case "policy" if not body.get("dry_run"):
+                self._signals.append(body)
+            case "evidence" if (seen := self._by_number.get(int(body["incident"]))) is not None:
+                nodes = body.get("nodes") or ()
+                seen.entries.append(sequence)
+                seen.blame = body.get("blame") or {}
+                guilty = {victim.get("node") for victim in seen.victims}
+                seen.kernel = [
+                    line for n in nodes if n.get("node") in guilty for line in n.get("notable") or ()
+                ]
+                seen.folders = [str(node["folder"]) for node in nodes if node.get("folder")]
+            case "correction" if (seen := self._by_number.get(int(body["incident"]))) is not None:
+                seen.entries.append(sequence)
+                seen.corrections.append(body)
+
+    def _end(self, sequence: int, time_s: float, body: Mapping[str, Any]) -> None:
+        history = self.history
+        history.ended, history.steps = True, int(body.get("steps", 0))
+        history.nodes.close(time_s)
+        newest = history.failures[-1] if history.failures else None
+        resolution = newest.incident.get("resolution") if newest is not None else None
+        if newest is not None and resolution in ("unresolved", "unprotected", "observed", "after_training"):
+            newest.end = body
+            newest.entries.append(sequence)
+            newest.step_s = newest.step_s or self._pace(time_s, history.steps)
+        elif body.get("exit_code"):
+            self._without_incident(sequence, time_s, body)
+
+    def _without_incident(self, sequence: int, time_s: float, end: Mapping[str, Any]) -> None:
+        self.history.failures.append(
+            Recorded(
+                number=None,
+                time_s=time_s,
+                entries=[sequence],
+                end=end,
+                closed=True,
+                world_size=self.history.world_size,
+                step_s=self._pace(time_s, int(end.get("steps", 0))),
+            )
+        )
+
+    def _trained_s(self, now_s: float) -> float:
+        """Since the script began, without its incidents; 0.0 when nobody knows."""
+        return max(0.0, now_s - self._world_s - self._stalled_s) if self._world_s else 0.0
+
+    def _pace(self, now_s: float, steps: int) -> float:
+        """Seconds a step, on average since the script began; 0.0 when nobody knows."""
+        return self._trained_s(now_s) / steps if steps else 0.0
+
+    def finish(self, as_of_s: float) -> JobHistory:
+        history = self.history
+        history.nodes.close(history.last_s)
+        silent = not history.ended and as_of_s - history.last_s > SILENT_S
+        if silent:
+            reason = "the ledger ends without an end: its controller was never heard of again"
+            newest = history.failures[-1] if history.failures else None
+            if newest is not None and not newest.closed:
+                newest.incident = {**newest.incident, "resolution": "unresolved"}
+                newest.closed, newest.end = True, {"exit_code": 1, "reason": reason}
+            else:
+                self._without_incident(self._last, history.last_s, {"exit_code": 1, "reason": reason})
+            history.failures[-1].uncounted_s = self._trained_s(history.failures[-1].time_s)
+        return history

@@ -1,0 +1,1 @@
+"""Failure detection: hangs, missing heartbeats, lost nodes, partitions and stragglers."""

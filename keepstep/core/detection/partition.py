@@ -1,0 +1,71 @@
+"""A node that the controller hears and no other node reaches: the ranks' network has failed there, and ours has not.
+
+Its agent says so itself, again and again. Between two such reports others try to reach it, and each other: it is given up
+when it alone is cut off. Of a network that falls into larger parts none is preferred.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from keepstep.core.actions import DropAgent, Probe
+from keepstep.core.detection.node_failure import EVIDENT_STEPS, SILENT, give_up, is_dispensable
+from keepstep.core.events import Knocked, ProbeAnswered
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.nodes import Link, NodeFacts, RollCall
+
+ASKED_AT_MOST = 8
+AT_ONCE = 8  # when the whole network fails, thousands report
+VALID_S = 2.0
+
+
+def knocked(state: JobState, event: Knocked, now_s: float) -> None:
+    """An agent has not reached another node, or has again."""
+    node, calls = state.nodes.get(event.node), state.reach.roll_calls
+    if node is None or state.ending is not None or state.stopping is not None or state.finishing:
+        return
+    for name in [name for name, call in calls.items() if now_s > call.began_s + VALID_S]:
+        del calls[name]
+    call = calls.get(node.name)
+    if event.answered:
+        calls.pop(node.name, None)
+        if node.link is Link.LOST and node.isolated:
+            state.say(f"node {node.name} reaches other nodes again, and joins anew")
+            state.actions.append(DropAgent(node=node.name, reason="it reaches other nodes again"))
+    elif node.link is not Link.CONNECTED:
+        pass  # `node_watch` has its case
+    elif call is None:
+        _call_the_roll(state, node, now_s)
+    elif _is_alone(state, call) and is_dispensable(state, node):
+        node.since_s, node.isolated = call.began_s, True
+        askers = ", ".join(sorted(call.missing))
+        give_up(state, node, f"its agent is heard, but {askers} cannot reach it at {node.peer}", now_s)
+
+
+def roll_call_answered(state: JobState, event: ProbeAnswered) -> None:
+    """Note an answer in the roll calls that it belongs to."""
+    for name, call in state.reach.roll_calls.items():
+        if event.node == name and event.outcome == SILENT:
+            call.missing.add(event.by)
+        elif (event.by, event.node) == call.asked[:2] and event.outcome != SILENT:
+            call.others_meet = True
+
+
+def _is_alone(state: JobState, call: RollCall) -> bool:
+    trains_on = state.published >= call.published + EVIDENT_STEPS
+    return call.others_meet and call.missing.issuperset(call.asked) and not trains_on
+
+
+def _call_the_roll(state: JobState, node: NodeFacts, now_s: float) -> None:
+    heard, calls = state.reach.heard, state.reach.roll_calls
+    if len(calls) >= AT_ONCE:
+        return
+    spread = islice(heard.values(), 0, None, -(-len(heard) // ASKED_AT_MOST))
+    others = [other for other in spread if other is not node and other.peer]
+    if len(others) < 2:
+        return  # of two, nobody can tell whose cable it is
+    asked = tuple(other.name for other in others)
+    calls[node.name] = RollCall(asked=asked, began_s=now_s, published=state.published)
+    timeout_s = state.config.probe_timeout_s
+    for by, sought in (*((name, node) for name in asked), (asked[0], others[1])):
+        state.actions.append(Probe(node=sought.name, peer=sought.peer, by=by, timeout_s=timeout_s))

@@ -1,0 +1,1 @@
+"""Controller failover: ledger replication and leader election, after Raft."""

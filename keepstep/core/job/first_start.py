@@ -1,0 +1,121 @@
+"""The first start of a job: workers get their ranks up front, as under torchrun.
+
+Until a worker calls `keepstep.init()` there is no generation. A script that never calls it runs to its end in
+this state, unprotected: the job succeeds when every rank exits with 0, and fails when one does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from keepstep.core.process_status import exit_code_of, say_status
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.membership import Worker
+
+USAGE_EXIT_CODE = 2
+NOTICE_S = 10.0
+NOTICE = (
+    "no rank has called keepstep.init(): until one does, the job runs unprotected, as under torchrun, "
+    "and spares are not used"
+)
+
+
+def assign_ranks(state: JobState, now_s: float) -> None:
+    """Give the next workers ranks in slot order, if the whole world can start at once."""
+    members, config = state.members, state.config
+    launch = members.launch
+    if state.generations or members.useful_count():
+        return
+    slots = state.free_slots()[: config.world_size]
+    if len(slots) < config.world_size or members.for_spares(*slots[-1]):
+        return
+    if not launch.restart_count:
+        launch.notice_at_s = now_s + (config.waiting_say_s if config.expects_init else NOTICE_S)
+    launch.ranks = {members.next_number + rank: rank for rank in range(config.world_size)}
+    launch.master_addr = state.nodes[slots[0][0]].peer.rpartition(":")[0].strip("[]")
+    body = {"master_addr": launch.master_addr, "restart_count": launch.restart_count}
+    state.persist("note", {"about": "launch", "first_worker": members.next_number, **body})
+
+
+def before_init(state: JobState) -> bool:
+    """Whether the ranks are running and no worker has called `keepstep.init()`."""
+    members = state.members
+    launch = members.launch
+    if state.generations or not launch.ranks:
+        return False
+    if not launch.init_called:
+        checked = bool(state.spare_marks or members.failed_checks)
+        launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.spares())
+    return not launch.init_called
+
+
+def runs_unprotected(state: JobState) -> bool:
+    """Whether to assume that the script never calls `keepstep.init()`. No further worker may run it then."""
+    return (not state.config.expects_init or state.members.launch.exited_without_init) and before_init(state)
+
+
+def supervise(state: JobState, now_s: float) -> bool:
+    """Act on the exits of the initial ranks. Returns whether the caller should continue to assemble the world."""
+    members, launch = state.members, state.members.launch
+    if state.generations or not launch.ranks:
+        return True
+    if launch.relaunching:
+        if members.alive_count():
+            return False
+        launch.relaunching, launch.ranks = False, {}
+        return True
+    ended = [worker for worker in members.useless() if worker.number in launch.ranks]
+    if not before_init(state):
+        for worker in ended:
+            if worker.status == 0:
+                reason = f"{_name(state, worker)} ended without calling keepstep.init(), which others call"
+                state.end(USAGE_EXIT_CODE, reason, now_s, by="usage")
+        return state.over is None
+    unprotected = runs_unprotected(state)
+    if launch.notice_at_s is not None and (now_s >= launch.notice_at_s or launch.exited_without_init):
+        launch.notice_at_s = None
+        state.say(NOTICE, "warning")
+    if not unprotected:
+        return True
+    state.waiting, state.park_until_s = None, launch.notice_at_s
+    if failed := [worker for worker in ended if worker.status != 0]:
+        _fail_or_relaunch(state, failed[0], now_s)
+        return state.over is None and supervise(state, now_s)
+    if len(ended) == len(launch.ranks):
+        state.end(0, "all ranks have finished, without calling keepstep.init()", now_s)
+    return False
+
+
+def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
+    """As under torchrun, ranks are restarted only if --max-restarts asks for it."""
+    launch, config = state.members.launch, state.config
+    reason = (
+        f"{_name(state, worker)} {say_status(worker.status)} before it reached keepstep.init(): "
+        f"see logs/worker-{worker.number}.stderr in the run directory"
+    )
+    if config.default_restart_budget or launch.restart_count >= config.max_restarts:
+        by = "script" if (worker.status or 0) > 0 else ""
+        state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
+        return
+    launch.restart_count += 1
+    launch.relaunching, state.park_until_s = True, None
+    state.say(f"{reason}; restarting all ranks ({launch.restart_count} of {config.max_restarts})", "warning")
+    for other in state.members.useful():
+        state.kill(other.number, reason, config.stop_grace_s)
+
+
+def in_rank_order(state: JobState, candidates: Sequence[Worker]) -> list[Worker]:
+    """One candidate per rank, or none if there are too few. Workers keep the rank that they were started with."""
+    ranks, size = state.members.launch.ranks, state.config.world_size
+    fixed = {ranks[worker.number]: worker for worker in candidates if worker.number in ranks}
+    others = state.members.in_slot_order(worker for worker in candidates if worker.number not in ranks)
+    if len(fixed) + len(others) < size:
+        return []
+    free = iter(others)
+    return [fixed.get(rank) or next(free) for rank in range(size)]
+
+
+def _name(state: JobState, worker: Worker) -> str:
+    rank = state.members.launch.ranks[worker.number]
+    return f"rank {rank}: worker {worker.number} (slot {worker.slot} of {worker.node})"

@@ -1,0 +1,201 @@
+"""Mode observe: everything is watched, decided and written down, and nothing is done.
+
+Each failure becomes an incident that says what would have been done (`would`). The job itself behaves as it
+would without Keepstep: the first death ends it with that worker's exit code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from keepstep.core.events import WorkerSuspected
+from keepstep.core.process_status import exit_code_of
+from keepstep.core.scheduling.placement import heirs
+from keepstep.core.state.generations import vacant_ranks
+from keepstep.core.state.incident import Incident, Victim
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
+from keepstep.core.state.nodes import NodeFacts
+
+UNWOUND_EXIT_CODE = 78  # a worker ended because its collectives failed: a consequence, not a cause
+
+
+def observe(state: JobState, now_s: float, *, held: bool) -> None:
+    """What is due when members are gone or complain: end with the first death, let complaints pass.
+
+    `held`: a node may be lost that explains the complaint; its case comes first.
+    """
+    gone = [number for number in state.gone() if state.members.workers[number].status != 0]
+    causes = [number for number in gone if state.members.workers[number].status != UNWOUND_EXIT_CODE]
+    if causes:
+        if state.gather_until_s is not None and now_s < state.gather_until_s:
+            return
+        _end_with(state, causes, now_s)
+    elif state.complaint is not None and not held and now_s >= state.complaint.until_s:
+        complaint, state.complaint = state.complaint, None
+        lost = [node.name for node in state.suspects() if node.told and state.has_members(node.name)]
+        if lost:  # an incident of its own, told already
+            if gone:
+                state.end(1, f"node {', '.join(lost)} is lost; protection only observes", now_s)
+            return
+        reason = f"{state.name(complaint.worker)} reports: {complaint.reason}; nobody died"
+        incident = state.open_incident("complaint", reason, now_s, complaint.failed_s, None)
+        _close(state, incident, _same_map(state), now_s)
+        if gone:
+            state.end(1, f"{reason}; protection only observes", now_s)
+
+
+def observe_node(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
+    """A node would be given up. Its agent may come back all the same: nobody there is touched."""
+    lost = [worker for worker in state.members.of_node(node.name) if state.is_member(worker.number)]
+    if not lost:
+        found = f"node {node.name} is lost: {reason}"
+        observe_reserve(state, "node", found, f"would give up node {node.name}; no rank is touched", now_s)
+        return
+    for worker in lost:
+        text = f"{state.name(worker.number)} is lost with node {node.name} ({reason})"
+        incident = state.open_incident(
+            "node", text, now_s, min(node.since_s, now_s), victim_of(state, worker, "node", text)
+        )
+    _close(state, incident, _replacement(state, [worker.number for worker in lost]), now_s)
+
+
+def observe_reserve(state: JobState, cause: str, found: str, would: str, now_s: float) -> None:
+    """Something that plays no rank would be ended: an incident as well, for those who read what would be done."""
+    if state.incident is not None:  # a rank's own case is being gathered
+        state.say(f"observe: {found}: {would}", "warning")
+        return
+    incident = state.open_incident(cause, found, now_s, None, None)
+    _close(state, incident, _would(would, course="no_rank_touched"), now_s)
+
+
+def observe_suspect(state: JobState, worker: Worker, event: WorkerSuspected, now_s: float) -> None:
+    """A suspect is left alone. Told once for each step at which it stands still."""
+    if state.observed.get(worker.number) == worker.step:
+        return
+    state.observed[worker.number] = worker.step
+    name = state.name(worker.number)
+    if not state.is_member(worker.number):
+        found, text = (
+            f"{name} is suspected: {event.reason}",
+            f"would end and replace {name}; no rank is touched",
+        )
+        observe_reserve(state, "suspicion", found, text, now_s)
+        return
+    victim = victim_of(state, worker, "suspicion", f"{name} is suspected: {event.reason}")
+    incident = state.open_incident("suspicion", victim.reason, now_s, event.first_evidence_s, victim)
+    incident.evidence[str(worker.number)] = dict(event.evidence)
+    _close(state, incident, _replacement(state, [worker.number], fence=True), now_s)
+
+
+def observe_hardware(state: JobState, worker: Worker, summary: str, now_s: float) -> None:
+    """A machine's error: the rank would have been replaced; the job ends as the script's own failure."""
+    reason = f"{state.name(worker.number)} failed with a machine's error ({summary})"
+    victim = victim_of(state, worker, "hardware", reason)
+    incident = state.open_incident("hardware", reason, now_s, None, victim)
+    _close(state, incident, _replacement(state, [worker.number]), now_s)
+
+
+def victim_of(
+    state: JobState, worker: Worker, cause: str, reason: str, lost_s: float | None = None
+) -> Victim:
+    """A member that is gone or given up, with its rank."""
+    rank = state.rank_of(worker.number)
+    assert rank is not None
+    return Victim(
+        worker=worker.number,
+        rank=rank,
+        node=worker.node,
+        cause=cause,
+        reason=reason,
+        step=worker.step,
+        status=worker.status,
+        lost_s=lost_s,
+    )
+
+
+def _end_with(state: JobState, causes: Sequence[int], now_s: float) -> None:
+    incident = state.incident
+    why = incident.reason if incident is not None else "a member is gone"
+    first = incident.victims[0].worker if incident is not None and incident.victims else causes[0]
+    code = exit_code_of(state.members.workers[first].status) or 1
+    if incident is not None:
+        _close(state, incident, _replacement(state, causes), now_s)
+    state.end(code, f"{why}; protection only observes", now_s)
+
+
+def _close(state: JobState, incident: Incident, would: dict[str, Any], now_s: float) -> None:
+    incident.would = would
+    state.close_incident(now_s, "observed")
+    state.say(f"observe: incident {incident.number}: {incident.reason}: {would['text']}", "warning")
+
+
+def _same_map(state: JobState) -> dict[str, Any]:
+    assert state.newest is not None
+    number = state.newest.number + 1
+    if not state.setup_over:
+        return _restart("would start every rank again from the script's first line")
+    text = f"would append generation {number} with the same map and compute the step under way again"
+    return _would(text, generation=number, course="same_map", recomputed=1)
+
+
+def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -> dict[str, Any]:
+    newest = state.newest
+    assert newest is not None
+    begin = (
+        f"would fence and kill {', '.join(f'worker {number}' for number in gone)}, then "
+        if fence
+        else "would "
+    )
+    if not state.setup_over:
+        return _restart(f"{begin}start every rank again from the script's first line (setup)")
+    vacant = vacant_ranks(newest, gone)
+    if orphans := [rank for rank in vacant if not _has_twin(state, rank, vacant)]:
+        ranks = ", ".join(map(str, orphans))
+        text = f"{begin}start the script again from its own checkpoint: rank {ranks} has no live twin"
+        return _would(text, course="rollback", lost=state.published)
+    spares = [worker for worker in state.spares() if worker.number not in gone]
+    served = vacant[: len(spares)]
+    chosen = dict(zip(served, heirs(state, served, spares), strict=True))
+    parts = [f"promote worker {worker} to rank {rank}" for rank, worker in chosen.items()]
+    if missing := vacant[len(served) :]:
+        ranks = ", ".join(map(str, missing))
+        parts.append(f"start a worker for rank {ranks} on a free slot, or wait for one (no spare)")
+    number = newest.number + 1
+    steps = "0 committed steps lost, 1 computed again at most"
+    text = f"{begin}append generation {number} and {' and '.join(parts)}; {steps}"
+    return _would(text, generation=number, chosen=chosen, vacant=missing, course="rebuilt", recomputed=1)
+
+
+def _has_twin(state: JobState, rank: int, vacant: Sequence[int]) -> bool:
+    """Whether a living rank holds the same bytes; where that was never told, it is assumed."""
+    shard = state.shards.get(rank)
+    if shard is None:
+        return True
+    return any(other not in vacant and held == shard for other, held in state.shards.items())
+
+
+def _restart(text: str) -> dict[str, Any]:
+    return _would(text, course="restarted_in_setup")
+
+
+def _would(
+    text: str,
+    *,
+    course: str,
+    generation: int | None = None,
+    chosen: dict[int, int] | None = None,
+    vacant: Sequence[int] = (),
+    lost: int = 0,
+    recomputed: int = 0,
+) -> dict[str, Any]:
+    return {
+        "text": text,
+        "course": course,
+        "generation": generation,
+        "replacements": {str(rank): worker for rank, worker in (chosen or {}).items()},
+        "without_worker": list(vacant),
+        "steps_lost": lost,
+        "steps_recomputed": recomputed,
+    }

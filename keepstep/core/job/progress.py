@@ -1,0 +1,166 @@
+"""What members report: how far they are, what failed, what the verdict was, that training goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from keepstep.core.events import Complained, NodeVerdict
+from keepstep.core.job.startup import restart_world
+from keepstep.core.recovery.waiting import refill_later
+from keepstep.core.recovery.worker_loss import complaint_wait_s
+from keepstep.core.replicas.rules import say_replicas
+from keepstep.core.scheduling.migration import enter_now, retire_donors
+from keepstep.core.state.incident import Incident
+from keepstep.core.state.job_state import Complaint, JobState
+
+TOLD_WITHIN_S = 5.0  # after the announcement; usually everybody has said by then that it is back
+# One more step may be published by ranks that had passed its gate before.
+EVIDENT_STEPS = 2
+
+
+def counts(state: JobState, worker: int, generation: int) -> bool:
+    """Whether a report comes from a member about the newest generation."""
+    newest = state.newest
+    return newest is not None and generation == newest.number and state.is_member(worker)
+
+
+def _members_among(state: JobState, workers: Iterable[int]) -> list[int]:
+    """Those who belong to the generation that counts now: the question for thousands at once."""
+    places = {} if state.restarting else state.places
+    return [worker for worker in workers if worker in places]
+
+
+def learn_published(state: JobState, worker: int, published: int) -> None:
+    """How many steps all ranks hold. Only members count: another world's steps mean nothing."""
+    if not state.is_member(worker) or published <= state.published:
+        return
+    state.published = published
+    if not state.setup_over and published >= state.config.setup_steps:
+        assert state.newest is not None
+        state.setup_over = True
+        # A restarted controller must know that ranks may be replaced from now on.
+        state.persist("note", {"about": "setup_over", "generation": state.newest.number})
+
+
+def complained(state: JobState, event: Complained, now_s: float) -> None:
+    worker = state.members.workers.get(event.worker)
+    if worker is None or not state.is_member(event.worker) or state.newest is None:
+        return
+    worker.step = max(worker.step, event.step)
+    if state.finishing:
+        state.release((event.worker,))
+        return
+    if state.moves.pending and event.generation == state.newest.number - 1:
+        # The switch cannot come through the gate any more: what failed is mended by entering it now.
+        enter_now(state, f"{state.name(event.worker)} reports: {event.reason}")
+    if event.generation != state.newest.number:
+        return
+    learn_published(state, event.worker, event.published)
+    failed_s = now_s if event.first_evidence_s is None else min(event.first_evidence_s, now_s)
+    if state.incident is not None:
+        state.incident.first_evidence_s = min(state.incident.first_evidence_s, failed_s)
+    if state.complaint is None:
+        until_s = now_s + complaint_wait_s(state)
+        state.complaint = Complaint(
+            worker=event.worker, reason=event.reason, failed_s=failed_s, seen_s=now_s, until_s=until_s
+        )
+
+
+def progressed(
+    state: JobState, generation: int, published: int, steps: Mapping[int, int], now_s: float
+) -> None:
+    """`steps`: worker -> committed steps."""
+    told = _members_among(state, steps)
+    for number in told:
+        state.members.workers[number].step = steps[number]
+    if told:
+        learn_published(state, told[0], published)
+        state.moves.step_timer.observe(state.published, now_s)
+    newest = None if state.restarting else state.newest
+    if state.incident is not None and newest is not None and generation == newest.number:
+        _see_it_over(state, state.incident, now_s)
+
+
+def _see_it_over(state: JobState, incident: Incident, now_s: float) -> None:
+    """Who has resumed may never be told: its agent died with the word. New steps of all ranks say it as well."""
+    since_s = incident.opened_s if incident.announced_s is None else incident.announced_s
+    if state.gone() or state.complaint is not None or state.moves.pending or now_s < since_s + TOLD_WITHIN_S:
+        return
+    if incident.published_then is None:
+        incident.published_then = state.published
+    elif state.published >= incident.published_then + EVIDENT_STEPS:
+        _training_goes_on(state, state.published, now_s)
+
+
+def verdict_reached(state: JobState, event: NodeVerdict, now_s: float) -> None:
+    """What members of the newest generation were told, all of them the same; others do not count."""
+    newest = state.newest
+    told = _members_among(state, event.connected_s)
+    if newest is None or event.generation != newest.number or not told:
+        return
+    if state.moves.pending:
+        first = told[0]
+        enter_now(state, f"{state.name(first)} has entered generation {event.generation}")
+        if state.incident is not None:  # until then it waited for its step
+            state.incident.announced_s = now_s - event.connected_s[first] - event.voted_s.get(first, 0.0)
+    if event.target is None:
+        state.say(f"generation {event.generation}: {event.reason}", "error")
+        incident = state.open_incident("complaint", event.reason, now_s, None, None)
+        incident.learn_verdict(event, told[:1], now_s)
+        incident.steps_lost = max(incident.steps_lost, state.published)
+        restart_world(state, "rollback", f"no live copy is left ({event.reason})", now_s)
+        return
+    if state.incident is not None:
+        state.incident.learn_verdict(event, told, now_s)
+    first, state.judged = event.generation != state.judged, event.generation
+    # All members say the same, and whoever is late finds steps that were published since.
+    # Told again to a restarted controller the verdict may be older than steps that are published by now.
+    held = state.published if state.published_before is None else state.published_before
+    if first and event.target < held:
+        lost = held - event.target
+        text = f"generation {event.generation} goes back from step {held} to {event.target}"
+        state.say(f"{text}: {lost} committed steps are lost ({event.reason})", "error")
+        state.persist("note", {"about": "rollback", "text": text})
+        state.published = event.target
+        state.published_before = None
+        if state.incident is not None:
+            state.incident.steps_lost += lost
+
+
+def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: float) -> None:
+    """`steps`: worker -> committed steps."""
+    if state.newest is None or generation != state.newest.number:
+        return
+    told = _members_among(state, steps)
+    if not told:
+        return
+    for number in told:
+        state.members.workers[number].step = steps[number]
+    if state.incident is not None:
+        places = state.places
+        state.incident.learn_resumed({number: places[number] for number in told}, now_s)
+    state.resumed.update(told)
+    state.start_failures = 0
+    if len(state.resumed) < len(state.newest.ranks):
+        return  # the usual case, as often as there are ranks
+    if not state.resumed.issuperset(state.newest.ranks) or state.gone():
+        return
+    if state.incident is not None and not state.incident.generations:
+        return  # an earlier controller's: what is said again is older than the failure
+    _training_goes_on(state, max(steps[number] for number in told), now_s)
+
+
+def _training_goes_on(state: JobState, step: int, now_s: float) -> None:
+    incident = state.close_incident(now_s)
+    if incident is None:  # an earlier controller's
+        retire_donors(state)
+        return
+    total_s = incident.total_s() or 0.0
+    state.say(
+        f"incident {incident.number} is over ({incident.resolution}) after {total_s:.3f} s: training goes on "
+        f"at step {step}; committed steps lost {incident.steps_lost}, "
+        f"steps computed again {incident.steps_recomputed}"
+    )
+    retire_donors(state)
+    say_replicas(state)
+    refill_later(state, now_s)

@@ -1,0 +1,45 @@
+"""What people ask a job for: which requests there are, why one cannot be met, and who takes it in."""
+
+from __future__ import annotations
+
+from keepstep.core.events import DrainRequested, FillAdded, FillRemoved, MoveRequested, UndrainRequested
+from keepstep.core.scheduling.backfill import fill_added, fill_refusal, fill_removed
+from keepstep.core.scheduling.migration import (
+    drain_refusal,
+    drain_requested,
+    move_refusal,
+    move_requested,
+    undrain_refusal,
+    undrain_requested,
+)
+from keepstep.core.state.job_state import JobState
+
+Request = MoveRequested | DrainRequested | UndrainRequested | FillAdded | FillRemoved
+
+
+def refusal_of(state: JobState, request: Request) -> str | None:
+    """Why a request cannot be met, for whoever asked; None when it can."""
+    match request:
+        case MoveRequested():
+            return move_refusal(state, request.rank, request.to)
+        case DrainRequested():
+            return drain_refusal(state, request.node)
+        case UndrainRequested():
+            return undrain_refusal(state, request.node)
+        case FillAdded() | FillRemoved():
+            return fill_refusal(state, request)
+
+
+def take_request(state: JobState, request: Request, now_s: float) -> None:
+    """Carry it out; one that cannot be met any more is refused aloud."""
+    match request:
+        case MoveRequested():
+            move_requested(state, request, now_s)
+        case DrainRequested():
+            drain_requested(state, request, now_s)
+        case UndrainRequested():
+            undrain_requested(state, request, now_s)
+        case FillAdded():
+            fill_added(state, request)
+        case FillRemoved():
+            fill_removed(state, request, now_s)

@@ -1,0 +1,137 @@
+"""What `status` shows of a job: one JSON-able picture of the controller's state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Any
+
+from keepstep.core.recovery.backups import unkept_ranks
+from keepstep.core.recovery.protection import protection
+from keepstep.core.scheduling.spare_checks import called_ready
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.state.nodes import Link, NodeFacts
+
+
+def job_phase(state: JobState) -> str:
+    """One word: setup, running, migrating, recovering, waiting, finished or failed."""
+    if state.over is not None:
+        return "finished" if state.over.exit_code == 0 else "failed"
+    if state.finishing:
+        return "finished"
+    if state.waiting is not None and state.waiting.until_s is not None:
+        return "waiting"
+    if state.incident is not None:
+        moving = state.incident.cause == "migration" and not state.incident.victims
+        return "migrating" if moving else "recovering"
+    return "running" if state.setup_over else "setup"
+
+
+def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
+    """Generation, ranks, spares, free slots, the open incident and what is waited for.
+
+    `most`: of a larger world only some ranks are pictured, those that stand apart (see `_apart`). Thousands take a
+    while, in which nobody is heard.
+    """
+    newest = None if state.restarting else state.newest
+    members = state.members
+    shield = protection(state)
+    players = newest.ranks if newest else ()
+    few = most is None or len(players) <= most
+    shown = range(len(players)) if few else _apart(state, players, most or 0)
+    ranks = [
+        {"rank": rank, **_worker(members.workers.get(players[rank]), players[rank], state.final_step)}
+        for rank in shown
+    ]
+    playing = set(newest.members) if newest else set()
+    others = members.alive_but(playing)
+    return {
+        "job": state.config.job,
+        "state": job_phase(state),
+        "world_size": state.config.world_size,
+        "generation": newest.number if newest else None,
+        "published": state.published,
+        "ranks": ranks,
+        "ranks_not_shown": len(players) - len(ranks),
+        "ranks_playing": members.playing_among(players),
+        "spares": [_spare(state, w) for w in others if w.useful],
+        "ending": [_worker(w, w.number) for w in others if w.standing is Standing.ENDING],
+        "free_slots": [{"node": node, "slot": slot} for node, slot in members.free_slots()],
+        "nodes": [_node(state, facts) for facts in state.nodes.values()],
+        "incident": state.incident.body() if state.incident else None,
+        "incidents": state.incident_count,
+        "spares_wanted": state.config.spares,
+        "restarts": state.restarts.total,
+        "waiting": None
+        if state.waiting is None
+        else {
+            "for": state.waiting.what,
+            "since_s": state.waiting.since_s,
+            "until_s": state.waiting.until_s,
+        },
+        "moves": [move.body() for _, move in sorted(state.moves.by_rank.items())],
+        "fill": [job.body() for job in state.fill.jobs.values()],
+        "draining": dict(state.moves.draining),
+        "verdicts": list(state.policy.verdicts.values()),
+        "kept_out": [{"node": node, "slot": slot} for node, slot in sorted(state.members.quarantined)],
+        "exit_code": state.over.exit_code if state.over else None,
+        "reason": state.over.reason if state.over else "",
+        "ledger_lost": state.ledger_lost,
+        "unkept_ranks": unkept_ranks(state),
+        "observe": state.config.observe,
+        "protection": {"on": shield.on, "reason": shield.reason, "ranks": list(shield.ranks)},
+    }
+
+
+def _apart(state: JobState, players: Sequence[int], most: int) -> Iterable[int]:
+    """The ranks that do not play or lag behind, `most` of each kind, and those of `most` nodes whose agents are away.
+
+    Of further such nodes one each: they are counted. The slowest and the fastest are always among them: they tell how
+    far the job is.
+    """
+    workers = state.members.workers
+    steps = [worker.step if (worker := workers.get(number)) else 0 for number in players]
+    ahead = max(steps, default=0)
+    behind = min(filter(None, steps), default=0)
+    found = {steps.index(ahead), steps.index(behind or ahead)}
+    found.update(islice((rank for rank, step in enumerate(steps) if step < ahead - 1), most))
+    found.update(state.places[number] for number in state.gone()[:most])
+    away = (node.name for node in state.nodes.values() if node.link is not Link.CONNECTED)
+    for place, node in enumerate(away):
+        here = [worker.number for worker in state.members.of_node(node) if worker.number in state.places]
+        found.update(state.places[number] for number in (here if place < most else here[:1]))
+    return sorted(found)
+
+
+def _node(state: JobState, facts: NodeFacts) -> dict[str, Any]:
+    return {
+        "node": facts.name,
+        "slots": state.members.slots.get(facts.name, 0),
+        "labels": dict(facts.labels),
+        "peer": facts.peer,
+        "state": facts.link.value,
+        "silent_s": facts.silent_s,
+    }
+
+
+def _spare(state: JobState, worker: Worker) -> dict[str, Any]:
+    """One that parks is on its way until all checks are done."""
+    body = _worker(worker, worker.number)
+    return body if called_ready(state, worker) else {**body, "readiness": ""}
+
+
+def _worker(worker: Worker | None, number: int, last_step: int = 0) -> dict[str, Any]:
+    if worker is None:
+        return {"worker": number, "node": None, "slot": None, "standing": "unknown", "step": 0}
+    return {
+        "worker": number,
+        "node": worker.node,
+        "slot": worker.slot,
+        "standing": worker.standing.value,
+        "readiness": "warm" if worker.readiness == BEFORE_INIT else worker.readiness,
+        "pid": worker.pid or None,
+        # The last gate counts like a step, and is none.
+        "step": min(worker.step, last_step or worker.step),
+    }

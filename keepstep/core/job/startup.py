@@ -1,0 +1,125 @@
+"""The world's start, and its start anew: enough nodes, enough workers, ranks in the order of the slots."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from keepstep.core.job.first_start import (
+    assign_ranks,
+    before_init,
+    in_rank_order,
+    runs_unprotected,
+    supervise,
+)
+from keepstep.core.policy.fallback import use_barred_slots
+from keepstep.core.recovery.waiting import wait_for
+from keepstep.core.scheduling.backfill import reclaim_all, say_leaving
+from keepstep.core.scheduling.placement import store_node
+from keepstep.core.state.generations import fresh_generation
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.state.restarts import renew_budget
+
+SLOTS_NAMED = 3
+
+
+def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -> None:
+    """End every worker that has begun; the next generation starts at the script's first line."""
+    assert state.incident is not None
+    state.incident.resolution = resolution
+    renew_budget(state, now_s)
+    if state.restarts.counted >= state.config.max_restarts and not state.config.observe:
+        state.end(
+            state.last_exit_code or 1,
+            f"{reason}; the world was started again {state.restarts.counted} times already "
+            f"(max restarts {state.config.max_restarts})",
+            now_s,
+        )
+        return
+    state.restarts.note(0, now_s)
+    state.members.launch.restart_count += 1
+    body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
+    state.persist("note", {"about": "restart", **body})
+    state.say(f"{reason}: every rank starts again from the script's first line", "warning")
+    state.restarting, state.published, state.setup_over = True, 0, False
+    state.complaint = state.waiting = state.gather_until_s = None
+    reclaim_all(state, "every rank starts again", now_s)
+    for worker in state.members.useful():
+        # A worker that has not reached init() has seen nothing of the old world.
+        if worker.standing is not Standing.STARTING:
+            state.kill(worker.number, reason)
+
+
+def gather_world(state: JobState, now_s: float) -> None:
+    size = state.config.world_size
+    if not state.begun or not supervise(state, now_s):
+        return
+    missing_nodes = state.config.nodes - (len(state.nodes) - len(state.members.late))
+    if missing_nodes > 0 and not state.generations:
+        what = f"{missing_nodes} of {state.config.nodes} nodes to join"
+        wait_for(state, what, now_s, gives_up=True)
+        return
+    use_barred_slots(state, size - state.members.useful_count(), f"for a world of {size}")
+    assign_ranks(state, now_s)
+    wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.useful_count()
+    if wanted > 0:
+        state.start_workers(state.free_slots()[:wanted], "the world starts")
+    if runs_unprotected(state):
+        supervise(state, now_s)
+        return
+    leaving = [job for (node, _), job in state.fill.borrowed.items() if node not in state.suspected]
+    if leaving:  # told again: an earlier controller may have ended before it could tell them
+        reclaim_all(state, "every rank starts again", now_s)
+    if not leaving and state.members.parked_count() >= size and len(spares := state.spares()) >= size:
+        state.waiting = None
+        chosen = _first_in_slot_order(state, spares, now_s)
+        if chosen:
+            numbers = [worker.number for worker in chosen]
+            store = store_node(state, frozenset(numbers).__contains__)
+            generation = fresh_generation(state.generations, numbers, store)
+            state.append(generation, f"{size} workers are there: all ranks start at step 0", now_s)
+            for worker in state.members.useful():
+                if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
+                    state.kill(worker.number, "a spare has taken the rank that it was started with")
+        return
+    state.park_until_s = None
+    alive = state.members.alive_count()
+    useful = state.members.waiting_count()
+    what = f"{size - state.members.parked_count()} of {size} workers to reach keepstep.init()"
+    if useful < size:
+        missing = size - useful
+        what = f"{missing} free slot{'s' if missing > 1 else ''} for a world of {size}{_kept_out(state)}"
+    elif state.members.parked_count() >= size and state.moves.draining:
+        drained = ", ".join(sorted(state.moves.draining))
+        what = f"{size - len(state.spares())} of {size} workers outside of what is drained ({drained})"
+    elif leaving:
+        what = say_leaving(leaving)
+    elif state.members.launch.notice_at_s is None and before_init(state):
+        state.waiting = None  # already reported, and it may last for the whole job
+        return
+    ending = bool(alive) and useful < size and alive >= size
+    wait_for(state, what, now_s, gives_up=useful < size and not ending, quiet_at_first=True)
+
+
+def _kept_out(state: JobState) -> str:
+    """Which slots there are that nobody may use, for whoever reads why a job has not begun."""
+    lost = sorted(state.members.quarantined)
+    named = ", ".join(f"slot {slot} of {node}" for node, slot in lost[:SLOTS_NAMED])
+    more = f" and {len(lost) - SLOTS_NAMED} more" if len(lost) > SLOTS_NAMED else ""
+    return f" (quarantined after failed checks: {named}{more})" if lost else ""
+
+
+def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float) -> list[Worker]:
+    """The workers for ranks 0..N-1: those of the first slots, unless they keep us waiting."""
+    living = [worker for worker in state.members.useful() if worker.standing is not Standing.PLAYING]
+    preferred = in_rank_order(state, living)
+    if all(worker.standing is Standing.PARKED for worker in preferred):
+        return preferred
+    if state.park_until_s is None:
+        state.park_until_s = now_s + state.config.park_grace_s
+    if now_s < state.park_until_s:
+        return []
+    state.park_until_s = now_s + max(state.config.park_grace_s, 1.0)  # in case they are too few
+    # A spare that waits before init() is no further than a rank that is still preparing its data.
+    return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

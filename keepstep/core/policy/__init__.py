@@ -1,0 +1,1 @@
+"""The health policy: rules that turn health signals into alerts, migrations and quarantines."""

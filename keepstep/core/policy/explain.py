@@ -1,0 +1,55 @@
+"""What a policy makes of one reading, in words, without counting it; and what it has decided, in words."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
+from keepstep.core.policy.rules import ANY, Act, Policy, Rule
+
+
+def outlook(policy: Policy, signal: SignalSeen) -> str:
+    """What it would do about the signal: "ignore (xid-application); 5 times in 3600 s: alert (...)"."""
+    if signal.whose == OTHERS:
+        return "not this job's"
+    at_once, lasting = "", []
+    for rule in _matching(policy, signal):
+        action = Act.DRAIN if rule.action is Act.MIGRATE and signal.slot is None else rule.action
+        if signal.whose == UNKNOWN and action is not Act.IGNORE:
+            action = Act.ALERT
+        words = f"{action.value} ({rule.name})"
+        if rule.times == 1 and rule.windows == 1:
+            at_once = words
+            break
+        lasting.append(f"{_how_long(rule)}: {words}")
+    return "; ".join(filter(None, [at_once, *lasting]))
+
+
+def judged_above(policy: Policy) -> dict[str, float]:
+    """Kind -> the least value of a reading that a rule speaks of whatever its severity."""
+    found: dict[str, float] = {}
+    for rule in policy.rules:
+        if rule.above is not None and rule.severity == "info" and rule.kind != ANY:
+            found[rule.kind] = min(rule.above, found.get(rule.kind, rule.above))
+    return found
+
+
+def decided(body: Mapping[str, Any]) -> str:
+    """The newest decision about a place, from its entry of the ledger."""
+    ranks = body["ranks"]
+    whom = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
+    if body["refused"]:
+        return f"no {body['action']}{whom}: {body['refused']}"
+    return f"{'would ' if body['dry_run'] else ''}{body['action']}{whom} ({body['rule']})"
+
+
+def _matching(policy: Policy, signal: SignalSeen) -> list[Rule]:
+    found = [rule for rule in policy.rules if rule.matches(signal)]
+    return [rule for rule in found if (rule.source, rule.kind) != (ANY, ANY)] or found
+
+
+def _how_long(rule: Rule) -> str:
+    often = f"{rule.times} times in " if rule.times > 1 else ""
+    windows = f"each of {rule.windows} windows of " if often else f"{rule.windows} windows of "
+    return f"{often}{windows if rule.windows > 1 else ''}{rule.window_s:g} s"

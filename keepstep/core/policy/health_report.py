@@ -1,0 +1,80 @@
+"""What people and their scripts report of a node's health: the checks that make a signal of a JSON object.
+
+Pure. Where the object came from (a file dropped on the node, a request to the controller) is not known here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from keepstep.core.events import NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
+
+MAX_NAME = 64
+MAX_DETAIL = 500
+MAX_GPU = 4095
+_FIELDS = ("node", "gpu", "kind", "severity", "detail", "value", "limit", "code", "device")
+
+
+def reported(body: Any, *, node: str) -> SignalSeen:
+    """The signal that `body` describes, of `node` unless it names another; GPU n as slot n. Raises ValueError, one line."""
+    if not isinstance(body, Mapping):
+        raise ValueError("expected a JSON object")
+    unknown = sorted(str(name) for name in body.keys() - set(_FIELDS))
+    if unknown:
+        raise ValueError(f"unknown field {unknown[0][:MAX_NAME]!r}")
+    named = body.get("node", node)
+    if named != node:
+        raise ValueError(f"it speaks of {str(named)[:MAX_NAME]!r}, this is {node}")
+    kind = _line(body.get("kind"), "kind", MAX_NAME)
+    severity = body.get("severity", "warn")
+    if severity not in SEVERITIES:
+        raise ValueError(f"severity must be {', '.join(SEVERITIES)}, not {str(severity)[:MAX_NAME]!r}")
+    gpu = _whole(body.get("gpu"), "gpu", 0, MAX_GPU)
+    device = "" if body.get("device") is None else _line(body["device"], "device", MAX_NAME)
+    detail = "" if body.get("detail") in (None, "") else _line(body["detail"], "detail", MAX_DETAIL)
+    return SignalSeen(
+        node=node,
+        source="report",
+        kind=kind,
+        severity=severity,
+        slot=gpu,
+        device=device or ("" if gpu is None else f"gpu{gpu}"),
+        value=_number(body.get("value"), "value"),
+        limit=_number(body.get("limit"), "limit"),
+        code=_whole(body.get("code"), "code", -(1 << 31), 1 << 31),
+        detail=detail,
+    )
+
+
+def posted(signal: SignalSeen) -> dict[str, Any]:
+    """A signal as whoever posts one writes it."""
+    fields = {name: getattr(signal, name) for name in (*TEXTS, *WHOLE, *NUMBERS)}
+    return {name: value for name, value in fields.items() if value not in (None, "")}
+
+
+def _line(value: Any, name: str, most: int) -> str:
+    if not isinstance(value, str) or not 0 < len(value) <= most or not value.isprintable():
+        raise ValueError(f"{name} must be a line of 1 to {most} characters")
+    return value
+
+
+def _whole(value: Any, name: str, least: int, most: int) -> int | None:
+    if value is None:
+        return None
+    if type(value) is not int or not least <= value <= most:
+        raise ValueError(f"{name} must be a whole number between {least} and {most}")
+    return value
+
+
+def _number(value: Any, name: str) -> float | None:
+    if value is None:
+        return None
+    try:
+        number = float(value) if type(value) in (int, float) else math.nan
+    except OverflowError:
+        number = math.nan
+    if not math.isfinite(number):
+        raise ValueError(f"{name} must be a number")
+    return number

@@ -1,0 +1,1 @@
+"""Assign ranks to workers: spare placement, migration, backfill jobs and preemption."""

@@ -1,0 +1,220 @@
+"""Machines that run somebody's low-priority job: brought in when a rank has nowhere else to go, given back later.
+
+Three steps, each written down before it is done: a lender is asked which machine it would give, the job there (if it
+is not idle) is sent back and an agent started in its place, and when that agent is gone the job may run again. What
+a step comes to is an event. One machine at a time; a lender that had none is asked again after a while.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from keepstep.core.actions import FindLender, GiveBack, TakeMachine
+from keepstep.core.events import BorrowEvent, LenderFound, MachineReturned, MachineTaken
+from keepstep.core.state.nodes import UNDATED
+
+if TYPE_CHECKING:
+    from keepstep.core.state.job_state import JobState
+
+JOIN_LIMIT_S = 120.0  # from the order to take a machine until its agent must have joined
+ASK_AGAIN_S = 30.0
+
+
+class BorrowStage(enum.StrEnum):
+    """How far one borrowing is."""
+
+    ASKED = "asked"
+    TAKING = "taking"  # the job there is being sent back, an agent is to start
+    HERE = "here"
+    RETURNING = "returning"  # also: what was taken perhaps, and is given back in any case
+    OVER = "over"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Borrowing:
+    """One machine. `lent_job`: the job that was sent back ("": none was there); `agent_job`: the agent's own."""
+
+    number: int
+    stage: BorrowStage
+    why: str = ""
+    machine: str = ""
+    lent_job: str = ""
+    agent_job: str = ""
+    detail: str = ""
+    since_s: float = UNDATED
+
+    @property
+    def node(self) -> str:
+        """The agent's name in the job."""
+        return f"borrowed-{self.number}"
+
+    def body(self) -> dict[str, Any]:
+        return {
+            "number": self.number,
+            "stage": self.stage.value,
+            "why": self.why,
+            "machine": self.machine,
+            "lent_job": self.lent_job,
+            "agent_job": self.agent_job,
+            "detail": self.detail,
+        }
+
+
+@dataclass(slots=True)
+class BorrowBook:
+    """All borrowings, by number."""
+
+    all: dict[int, Borrowing] = field(default_factory=dict)
+    ask_at_s: float = UNDATED
+
+    def recall(self, body: Mapping[str, Any]) -> None:
+        """As the ledger has it."""
+        number = int(body["number"])
+        self.all[number] = Borrowing(
+            number=number,
+            stage=BorrowStage(body["stage"]),
+            why=str(body["why"]),
+            machine=str(body["machine"]),
+            lent_job=str(body["lent_job"]),
+            agent_job=str(body["agent_job"]),
+            detail=str(body["detail"]),
+        )
+
+    def coming(self) -> Borrowing | None:
+        """The one that is on its way."""
+        on_its_way = (BorrowStage.ASKED, BorrowStage.TAKING)
+        return next((one for one in self.all.values() if one.stage in on_its_way), None)
+
+
+def borrow(state: JobState, why: str, now_s: float) -> str:
+    """Have a machine brought in, where there is a lender. What can be waited for, in words; "" for nothing."""
+    if not state.config.borrows:
+        return ""
+    if (coming := state.borrowing.coming()) is None:
+        if now_s < state.borrowing.ask_at_s:
+            return ""
+        state.borrowing.ask_at_s = UNDATED
+        coming = Borrowing(number=len(state.borrowing.all) + 1, stage=BorrowStage.ASKED, why=why)
+        _note(state, coming, now_s)
+        state.say(f"a machine is borrowed: {why}", "warning")
+        state.actions.append(FindLender(number=coming.number))
+    return f"{coming.machine or 'a machine'} to be borrowed"
+
+
+def lender_answered(state: JobState, event: BorrowEvent, now_s: float) -> None:
+    """What a step came to."""
+    match event:
+        case LenderFound():
+            _found(state, event, now_s)
+        case MachineTaken():
+            _taken(state, event, now_s)
+        case MachineReturned():
+            _returned(state, event, now_s)
+
+
+def _found(state: JobState, event: LenderFound, now_s: float) -> None:
+    one = state.borrowing.all.get(event.number)
+    if one is None or one.stage is not BorrowStage.ASKED:
+        return
+    if not event.machine:
+        state.borrowing.ask_at_s = now_s + ASK_AGAIN_S
+        _note(state, replace(one, stage=BorrowStage.OVER, detail=event.detail), now_s)
+        state.say(f"no machine can be borrowed: {event.detail}", "warning")
+        return
+    one = replace(one, stage=BorrowStage.TAKING, machine=event.machine, lent_job=event.job)
+    _note(state, one, now_s)
+    if one.lent_job:
+        state.say(f"job {one.lent_job} is sent back, and {one.machine} is borrowed from it")
+    else:
+        state.say(f"{one.machine} is idle, and is borrowed")
+    state.actions.append(
+        TakeMachine(number=one.number, machine=one.machine, lent_job=one.lent_job, node=one.node)
+    )
+
+
+def _taken(state: JobState, event: MachineTaken, now_s: float) -> None:
+    one = state.borrowing.all.get(event.number)
+    if one is None or one.stage not in (BorrowStage.TAKING, BorrowStage.HERE):
+        return
+    one = replace(one, agent_job=event.agent_job, detail=event.detail)
+    if event.detail:
+        state.borrowing.ask_at_s = now_s + ASK_AGAIN_S
+        _give_back(state, one, event.detail, now_s)
+        return
+    _note(state, one, now_s)
+    state.say(f"agent {one.node} is started on {one.machine} after {event.seconds:.1f} s")
+
+
+def _returned(state: JobState, event: MachineReturned, now_s: float) -> None:
+    one = state.borrowing.all.get(event.number)
+    if one is not None and one.stage is BorrowStage.RETURNING:
+        _note(state, replace(one, stage=BorrowStage.OVER, detail=event.detail), now_s)
+        what = f"job {one.lent_job} was not released" if one.lent_job else f"{one.machine} was not given back"
+        if event.detail:
+            state.say(f"{what}, somebody must do it: {event.detail}", "error")
+        else:
+            then = f": job {one.lent_job} may run again" if one.lent_job else ""
+            state.say(f"{one.machine} is given back{then}")
+
+
+def node_is_here(state: JobState, node: str, now_s: float) -> None:
+    for one in state.borrowing.all.values():
+        if one.node == node and one.stage is BorrowStage.TAKING:
+            _note(state, replace(one, stage=BorrowStage.HERE), now_s)
+            return
+
+
+def node_is_gone(state: JobState, node: str, now_s: float) -> None:
+    """Its agent has left for good: whoever lent the machine gets it back."""
+    for one in list(state.borrowing.all.values()):
+        if one.node == node and one.stage is BorrowStage.HERE:
+            _give_back(state, one, "its agent is gone", now_s)
+
+
+def pursue_borrowing(state: JobState, now_s: float) -> None:
+    """An agent that does not come is given up, and after a controller's restart what was under way is."""
+    for one in list(state.borrowing.all.values()):
+        if one.stage is BorrowStage.ASKED and one.since_s == UNDATED:
+            _note(state, replace(one, stage=BorrowStage.OVER, detail="the controller was restarted"), now_s)
+        elif one.stage is BorrowStage.RETURNING and one.since_s == UNDATED:
+            _give_back(state, one, one.detail, now_s)
+        elif one.stage is BorrowStage.TAKING and (due := _join_by_s(one)) is not None and now_s >= due:
+            state.borrowing.ask_at_s = now_s + ASK_AGAIN_S
+            _give_back(state, one, f"its agent did not join within {JOIN_LIMIT_S:.0f} s", now_s)
+        elif one.stage in (BorrowStage.TAKING, BorrowStage.HERE) and one.since_s == UNDATED:
+            state.borrowing.all[one.number] = replace(one, since_s=now_s)
+
+
+def to_give_back(state: JobState) -> list[GiveBack]:
+    """What the job still has of others when it ends."""
+    held = (BorrowStage.TAKING, BorrowStage.HERE, BorrowStage.RETURNING)
+    return [
+        GiveBack(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job)
+        for one in state.borrowing.all.values()
+        if one.stage in held
+    ]
+
+
+def borrow_marks(state: JobState, now_s: float) -> list[float | None]:
+    """When `pursue_borrowing` has something to do, and when a lender may be asked again."""
+    book = state.borrowing
+    again = [book.ask_at_s] if book.ask_at_s > now_s else []
+    return [*again, *(_join_by_s(one) for one in book.all.values() if one.stage is BorrowStage.TAKING)]
+
+
+def _join_by_s(one: Borrowing) -> float | None:
+    return None if one.since_s == UNDATED else one.since_s + JOIN_LIMIT_S
+
+
+def _give_back(state: JobState, one: Borrowing, why: str, now_s: float) -> None:
+    _note(state, replace(one, stage=BorrowStage.RETURNING, detail=why), now_s)
+    state.say(f"{one.machine} is given back: {why}")
+    state.actions.append(GiveBack(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job))
+
+
+def _note(state: JobState, one: Borrowing, now_s: float) -> None:
+    state.borrowing.all[one.number] = replace(one, since_s=now_s)
+    state.persist("note", {"about": "borrow", **one.body()})

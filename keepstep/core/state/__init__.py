@@ -1,0 +1,1 @@
+"""The controller's state: membership, generations, nodes, incidents and configuration."""

@@ -1,0 +1,415 @@
+"""What the controller knows at one moment, and the small moves that change it and say so.
+
+The rules that decide stand in `recovery`; the events that bring facts are taken in `job`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any
+
+from keepstep.core.actions import Action, EndJob, KillWorker, Persist, Release, Say, StandBy, StartWorker
+from keepstep.core.job.broadcast import Telling, news
+from keepstep.core.policy.engine import PolicyBook
+from keepstep.core.replicas.comparison import ComparisonState
+from keepstep.core.replicas.fingerprints import FingerprintBook
+from keepstep.core.replicas.table import ReplicaBook
+from keepstep.core.scheduling import placement
+from keepstep.core.scheduling.preemption import BorrowBook
+from keepstep.core.state.backfill import FillBook
+from keepstep.core.state.generations import changed_ranks, generation_to_body
+from keepstep.core.state.incident import Incident, Victim
+from keepstep.core.state.job_config import JobConfig
+from keepstep.core.state.membership import Membership, Standing, Worker
+from keepstep.core.state.migrations import Moves
+from keepstep.core.state.nodes import Link, NodeFacts, Reach
+from keepstep.core.state.rank_index import NodePlayers
+from keepstep.core.state.restarts import Restarts
+from keepstep.core.state.spares import LinkBook, SpareMark
+from keepstep.core.types import Generation
+
+
+@dataclass(slots=True, kw_only=True)
+class Complaint:
+    """The first complaint about the newest generation; decided on at `until_s`.
+
+    `failed_s`: when it failed, which is long before it was `seen_s` if no controller was there to hear of it.
+    """
+
+    worker: int
+    reason: str
+    failed_s: float
+    seen_s: float
+    until_s: float
+
+
+@dataclass(slots=True, kw_only=True)
+class Waiting:
+    """What is waited for, since when; said again at `next_say_s`, given up at `until_s`."""
+
+    what: str
+    since_s: float
+    next_say_s: float
+    until_s: float | None
+    said_s: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Ending:
+    """The job will end with `exit_code`, at the latest at `until_s`.
+
+    `awaits`: the worker whose exit status is the job's. None: until nobody's end is awaited. `by`: see `JobState.end`.
+    """
+
+    exit_code: int
+    reason: str
+    until_s: float
+    awaits: int | None = None
+    by: str = ""
+
+
+@dataclass(slots=True, kw_only=True)
+class JobState:
+    """Facts and marks of time; `actions` collects what the present step wants done."""
+
+    config: JobConfig
+    members: Membership = field(default_factory=Membership)
+    generations: list[Generation] = field(default_factory=list)
+    fingerprints: FingerprintBook = field(default_factory=FingerprintBook)
+    actions: list[Action] = field(default_factory=list)
+    begun: bool = False
+    # None of the generations counts: the world is to be started from the script's first line.
+    restarting: bool = True
+    published: int = 0
+    # In a restarted controller: what all ranks held before the newest generation, as far as it was known then.
+    published_before: int | None = None
+    setup_over: bool = False
+    incident: Incident | None = None
+    incident_count: int = 0
+    resumed: set[int] = field(default_factory=set)
+    gather_until_s: float | None = None
+    park_until_s: float | None = None
+    complaint: Complaint | None = None
+    waiting: Waiting | None = None
+    refill_at_s: float | None = None
+    restarts: Restarts = field(default_factory=Restarts)
+    start_failures: int = 0
+    rehearsal_failures: int = 0  # since a spare was hot
+    same_map_streak: int = 0
+    same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
+    last_exit_code: int = 1
+    finishing: bool = False
+    judged: int = -1  # the generation whose verdict is known
+    final_step: int = 0  # how many steps there were; 0 while unknown
+    # Rank -> who died playing it with all steps done, when those whom a replacement needs had left or did leave.
+    cut_short: dict[int, int] = field(default_factory=dict)
+    release_at_s: float | None = None
+    status_until_s: float | None = None
+    ending: Ending | None = None
+    stopping: Ending | None = None
+    over: EndJob | None = None
+    absent: set[str] = field(default_factory=set)  # nodes that an earlier controller knew
+    absent_until_s: float | None = None
+    ledger_lost: bool = False
+    awaited: set[int] = field(default_factory=set)  # stopped workers that hold the last copy of something
+    spare_marks: dict[int, SpareMark] = field(default_factory=dict)
+    links: LinkBook = field(default_factory=LinkBook)
+    telling: Telling = field(default_factory=Telling)
+    replicas: ReplicaBook = field(default_factory=lambda: ReplicaBook(0))
+    nodes: dict[str, NodeFacts] = field(default_factory=dict)
+    reach: Reach = field(default_factory=Reach)
+    looked_s: float = 0.0  # when the suspects were last looked at
+    watch_due_s: float | None = None  # when the suspects were to be looked at again
+    suspected: set[str] = field(default_factory=set)
+    keepers: dict[str, str] = field(default_factory=dict)  # node -> the node that keeps its records
+    shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
+    ever: set[int] = field(default_factory=set)  # members of any generation so far
+    _map: tuple[Generation | None, dict[int, int]] = (None, {})
+    _gone: tuple[object, list[int]] = (None, [])
+    _member_nodes: tuple[object, set[str]] = (None, set())
+    _players: NodePlayers = field(default_factory=NodePlayers)
+    _spares: tuple[object, list[Worker]] = (None, [])
+    _twins: tuple[int, dict[str, list[int]]] = (-1, {})
+    unkept: dict[int, str] = field(default_factory=dict)  # worker -> why its records are not held elsewhere
+    self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> check that fails -> why
+    twins_differ: str = ""
+    comparisons: ComparisonState = field(default_factory=ComparisonState)
+    moves: Moves = field(default_factory=Moves)
+    fill: FillBook = field(default_factory=FillBook)
+    borrowing: BorrowBook = field(default_factory=BorrowBook)
+    spares_stay_warm: bool = False  # a hot one holds too much memory, or none comes to be hot
+    observed: dict[int, int] = field(default_factory=dict)  # suspect -> its step when it was told (observe)
+    own_ends: dict[int, str] = field(default_factory=dict)  # who exits by itself -> `ScriptEnded.refusal`
+    policy: PolicyBook = field(init=False)
+    policy_barred: set[tuple[str, int]] = field(default_factory=set)  # slots that the policy keeps out
+
+    def __post_init__(self) -> None:
+        self.policy = PolicyBook(self.config.policy)
+        self.replicas = ReplicaBook(self.config.world_size)
+
+    # ---- reading --------------------------------------------------------------------------------
+
+    @property
+    def newest(self) -> Generation | None:
+        return self.generations[-1] if self.generations else None
+
+    def is_member(self, worker: int) -> bool:
+        """Whether the worker belongs to the generation that counts now."""
+        return not self.restarting and worker in self.places
+
+    @property
+    def places(self) -> dict[int, int]:
+        """Worker -> rank, over the members of the newest generation (a donor: the rank that it holds)."""
+        newest = self.newest
+        if self._map[0] is not newest:
+            found = {} if newest is None else dict(zip(newest.ranks, count(), strict=False))
+            if newest is not None:
+                retired = self.moves.retired
+                found.update({donor: rank for donor, rank in newest.donors.items() if donor not in retired})
+            self._map = (newest, found)
+        return self._map[1]
+
+    def forget_places(self) -> None:
+        """A donor has retired: it is a member no more, though the map names it."""
+        self._map, self._gone = (None, {}), (None, [])
+
+    def gone(self) -> list[int]:
+        """Members of the newest generation that are dead or on their way out."""
+        if self.restarting or self.newest is None:
+            return []
+        key = (self.members.version, self.newest.number)
+        if self._gone[0] != key:
+            useless = [worker.number for worker in self.members.useless() if worker.number in self.places]
+            self._gone = (key, sorted(useless, key=self.places.__getitem__))
+        return self._gone[1]
+
+    def rank_of(self, worker: int) -> int | None:
+        return self.places.get(worker)
+
+    def spares(self) -> list[Worker]:
+        """Parked workers that may be given a rank, the best first. Once a member is never a spare again."""
+        avoided = self.suspected | self.moves.draining.keys()
+        key = (self.members.version, len(self.generations), frozenset(avoided), self.fill.version)
+        if self._spares[0] != key:
+            parked = self.members.spares(self.ever)
+            lent = self.fill.borrowed
+            self._spares = (
+                key,
+                [s for s in parked if s.node not in avoided and (s.node, s.slot) not in lent],
+            )
+        return self._spares[1]
+
+    def borrowed_spares(self) -> list[Worker]:
+        """Parked workers that could be given a rank, were there no fill job on their slots."""
+        lent, avoided = self.fill.borrowed, self.suspected | self.moves.draining.keys()
+        parked = self.members.spares(self.ever) if lent else []
+        return [s for s in parked if (s.node, s.slot) in lent and s.node not in avoided]
+
+    def reserves(self) -> list[Worker]:
+        """All parked workers that can play a rank soon: at once, or once a fill job has left their slot."""
+        return [*self.spares(), *self.borrowed_spares()]
+
+    def suspects(self) -> list[NodeFacts]:
+        """The nodes whose agents are silent or not connected."""
+        return [self.nodes[name] for name in sorted(self.suspected)]
+
+    def free_slots(self) -> list[tuple[str, int]]:
+        """Where a worker can be started now: not on a node that may not hear of it, or is being drained."""
+        free, avoided = self.members.free_slots(), self.suspected | self.moves.draining.keys()
+        return [slot for slot in free if slot[0] not in avoided] if avoided else free
+
+    def link(self, node: NodeFacts, link: Link) -> None:
+        """How the controller stands with a node's agent from now on."""
+        node.link = link
+        (self.suspected.add if node.suspect else self.suspected.discard)(node.name)
+        self.reach.changed(node)
+
+    def has_workers(self, node: str) -> bool:
+        return bool(self.members.of_node(node))
+
+    def has_members(self, node: str) -> bool:
+        """Whether a rank is played on this node."""
+        return any(self.is_member(worker.number) for worker in self.members.of_node(node))
+
+    def member_nodes(self) -> set[str]:
+        """The nodes on which ranks are played."""
+        newest, retired, workers = self.newest, self.moves.retired, self.members.workers
+        if newest is None:
+            return set()
+        if self._member_nodes[0] != (key := (newest.number, len(retired))):
+            donors = [workers.get(donor) for donor in newest.donors if donor not in retired]
+            nodes = self._players.nodes_of(newest.ranks, workers)
+            self._member_nodes = (key, nodes.union(donor.node for donor in donors if donor is not None))
+        return self._member_nodes[1]
+
+    def node_of_rank(self, rank: int) -> str:
+        """Where a rank is played; "" when nobody plays it."""
+        newest = self.newest
+        worker = self.members.workers.get(newest.ranks[rank]) if newest is not None else None
+        return worker.node if worker is not None and worker.useful else ""
+
+    def twins_of(self, rank: int) -> list[int]:
+        """Ranks that hold the same bytes, as far as shards are known."""
+        shard = self.shards.get(rank)
+        return [] if shard is None else [one for one in self.ranks_with_shard(shard) if one != rank]
+
+    def ranks_with_shard(self, shard: str) -> list[int]:
+        """The replica set of a known shard."""
+        if self._twins[0] != len(self.shards):
+            groups: dict[str, list[int]] = {}
+            for one, identity in sorted(self.shards.items()):
+                groups.setdefault(identity, []).append(one)
+            self._twins = (len(self.shards), groups)
+        return self._twins[1][shard]
+
+    def name(self, worker: int) -> str:
+        """How the human reads of a worker: "rank 2: worker 7" or "spare worker 9"."""
+        rank = self.rank_of(worker) if self.is_member(worker) else None
+        return f"spare worker {worker}" if rank is None else f"rank {rank}: worker {worker}"
+
+    # ---- small moves ----------------------------------------------------------------------------
+
+    def say(self, text: str, level: str = "info") -> None:
+        self.actions.append(Say(text=text, level=level))
+
+    def persist(self, kind: str, body: Mapping[str, Any]) -> None:
+        self.actions.append(Persist(kind=kind, body=body))
+
+    def start_worker(self, node: str, slot: int, reason: str) -> int:
+        """Returns the new worker's number."""
+        return self.start_workers([(node, slot)], reason)[0]
+
+    def start_workers(self, places: Sequence[tuple[str, int]], reason: str) -> list[int]:
+        """Their numbers are written down first, all with one write: none is given twice, whoever forgets."""
+        started = [self.members.start(node, slot) for node, slot in places]
+        for new in started:
+            self.persist(
+                "note", {"about": "worker", "worker": new.number, "node": new.node, "slot": new.slot}
+            )
+        for new in started:
+            launch = self.members.launch
+            self.actions.append(
+                StartWorker(
+                    worker=new.number,
+                    node=new.node,
+                    slot=new.slot,
+                    reason=reason,
+                    rank=launch.ranks.get(new.number),
+                    master_addr=launch.master_addr,
+                    restart_count=launch.restart_count,
+                )
+            )
+        return [new.number for new in started]
+
+    def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
+        worker = self.members.workers[number]
+        if worker.alive:
+            worker.standing = Standing.ENDING
+            self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal))
+
+    def release(self, workers: tuple[int, ...]) -> None:
+        for number in workers:
+            self.members.workers[number].released = True
+        self.actions.append(Release(workers=workers))
+
+    def stand_by(self, worker: Worker) -> None:
+        """Tell a parked spare to build, as a rank that is never 0 where there is another."""
+        if worker.stood_by or self.spares_stay_warm:
+            return
+        worker.stood_by = True
+        others = max(1, self.config.world_size - 1)
+        rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
+        self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))
+
+    def append(self, generation: Generation, reason: str, now_s: float) -> None:
+        """Write the generation down; only then tell everybody."""
+        before = self.newest
+        self.moves.pending = self.moves.pending and generation.planned
+        self.generations.append(generation)
+        body = {**generation_to_body(generation), "reason": reason, "published": self.published}
+        self.persist("generation", body)
+        self.published_before = None
+        nobody = (None,) * len(generation.ranks)
+        old = nobody if generation.fresh or before is None else before.ranks
+        replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
+        self.ever.update(replacements.values())
+        for number in replacements.values():
+            self.members.workers[number].standing = Standing.PLAYING
+        if generation.fresh:
+            self.restarting, self.published, self.setup_over = False, 0, False
+            self.replicas = ReplicaBook(self.config.world_size)
+            self.shards.clear()
+            self._twins = (-1, {})  # counted by size: another world may have as many
+            self.twins_differ = ""
+            self.comparisons = ComparisonState()
+        self.resumed, self.complaint, self.waiting = set(), None, None
+        self.gather_until_s = self.park_until_s = None
+        if self.incident is not None:
+            self.incident.decide(generation, replacements, now_s)
+            self.persist("incident_phase", self.incident.body())
+        self.say(f"generation {generation.number}: {reason}")
+        self.announce(reason)
+        for line in placement.crowded(self, [*replacements] if not generation.fresh else ()):
+            self.say(f"{line}: one failure of it would take every copy", "warning")
+            self.persist("note", {"about": "placement", "text": line, "generation": generation.number})
+        for worker in self.spares():
+            self.stand_by(worker)
+
+    def announce(self, reason: str) -> None:
+        """Tell every agent of the newest generation."""
+        self.telling.known, self.telling.due_s = news(self, reason), None
+        self.actions.append(self.telling.known)
+
+    def open_incident(
+        self, cause: str, reason: str, now_s: float, first_evidence_s: float | None, victim: Victim | None
+    ) -> Incident:
+        """A new incident, or one victim more for the one that is open."""
+        if self.incident is None:
+            self.incident_count += 1
+            evidence_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
+            self.incident = Incident(
+                number=self.incident_count,
+                cause=cause,
+                reason=reason,
+                opened_s=now_s,
+                first_evidence_s=evidence_s,
+            )
+            kind = "incident"
+        else:
+            kind = "incident_phase"
+        if victim is not None:
+            self.incident.lose(victim, played=not self._is_awaited(victim))
+        self.persist(kind, self.incident.body())
+        return self.incident
+
+    def _is_awaited(self, victim: Victim) -> bool:
+        """Whether it was to take a rank over at a switch that has not come: until then its source plays on."""
+        newest = self.newest
+        return (
+            self.moves.pending
+            and newest is not None
+            and victim.worker in newest.ranks
+            and victim.rank in newest.donors.values()
+        )
+
+    def close_incident(self, now_s: float, resolution: str | None = None) -> Incident | None:
+        incident, self.incident = self.incident, None
+        if incident is not None:
+            incident.close(now_s, resolution)
+            self.persist("incident_closed", incident.body())
+        self.same_map_streak = 0
+        return incident
+
+    def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
+        """The job is over, whatever is still running. `by`: "script" (it failed), "usage" (it was refused), "stop"."""
+        if self.over is not None:
+            return
+        self.close_incident(now_s, None if self.finishing else "unresolved")
+        steps = max(self.published, self.final_step)
+        self.persist("end", {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by})
+        self.say(reason, "info" if exit_code == 0 else "error")
+        self.over = EndJob(exit_code=exit_code, reason=reason)
+        self.actions.append(self.over)

@@ -1,0 +1,1 @@
+"""The recovery protocol as one worker runs it."""

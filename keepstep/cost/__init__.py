@@ -1,1 +1,0 @@
-"""What failures cost a training job: closed formulas, a simulation that must agree with them, and reports."""

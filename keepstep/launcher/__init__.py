@@ -1,0 +1,1 @@
+"""Run a controller and an agent for `keepstep run`, `keepstep controller` and `keepstep agent`."""

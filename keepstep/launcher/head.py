@@ -1,0 +1,459 @@
+"""A job's controller, with this node's agent in the same process or alone, from the first line to the exit code.
+
+The two speak as if they were machines apart. Here is only what surrounds them: run
+directory, signals, the terminal, and an order of leaving that forgets nobody.
+
+The agent beside the controller, in the launcher's own process: whether others could find it where it is to listen.
+
+Asked before anything is made, so that a wrong command is one line. It starts nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from keepstep.agent.agent import Agent
+from keepstep.agent.config import AgentConfig, ConsoleLine
+from keepstep.agent.tasks import tick
+from keepstep.agent.workers import limits
+from keepstep.config import gpu_count, numa
+from keepstep.config.addresses import is_address, is_loopback, is_wildcard, own_address
+from keepstep.config.options import NodeOptions, RunOptions
+from keepstep.config.script_scan import calls_init
+from keepstep.config.settings import STOP_SIGNALS
+from keepstep.controller import resume
+from keepstep.controller.api.app import build_app
+from keepstep.controller.api.server import Server, bind
+from keepstep.controller.controller import Controller
+from keepstep.controller.preemption import Lending
+from keepstep.controller.tuning import gathering_loop, short_pauses
+from keepstep.core.job.machine import JobMachine
+from keepstep.core.policy.explain import judged_above
+from keepstep.core.replicas.formatting import counted
+from keepstep.core.state.job_config import JobConfig
+from keepstep.core.timeouts import RULES
+from keepstep.errors import KeepstepError, UsageError
+from keepstep.launcher import failover
+from keepstep.launcher.console import Terminal
+from keepstep.launcher.health_sources import watch_of
+from keepstep.launcher.restart_command import command_again
+from keepstep.launcher.status_view import MAX_ROWS, draw_table, progress_line, summary
+from keepstep.ledger.rundir import RunDirectory, new_token
+from keepstep.ledger.signing import Heads
+from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
+from keepstep.platforms.slurm.preemption import Slurm
+from keepstep.wire.auth import read_token
+from keepstep.wire.messages import JobSpec
+
+if TYPE_CHECKING:
+    from keepstep.controller.webhook import Webhook
+
+
+def advertised(options: RunOptions, bound: str) -> str:
+    """The address under which this node's workers are found. Raises UsageError when others could not reach it."""
+    endpoint = options.endpoint
+    if endpoint is None or options.node is None:
+        return bound
+    loops_back = is_loopback(bound) and not is_address(endpoint.host) and endpoint.host != "localhost"
+    if loops_back and options.nnodes > 1:
+        raise UsageError(
+            f"{endpoint.host} is {bound} on this machine (see /etc/hosts), where no other node can reach it: "
+            "give the machine's address to --rdzv-endpoint, or --bind ADDRESS:PORT here"
+        )
+    if options.node.advertise is not None:
+        return own_address(options.node.advertise, "--advertise")
+    if not is_wildcard(bound):
+        return bound
+    if is_wildcard(endpoint.host):
+        raise UsageError(f"--bind {options.bind} does not say this node's address: give --advertise ADDRESS")
+    return own_address(endpoint.host, "--rdzv-endpoint")
+
+
+def refuse_taken_ports(node: NodeOptions | None, advertise: str) -> None:
+    """Raises UsageError when the agent could not listen where the command line wants it to."""
+    if node is None:
+        return
+    asked = [("--peer-port", advertise, node.peer_port)]
+    if node.metrics is not None:
+        asked.append(("--metrics-port", node.metrics.host, node.metrics.port))
+    for flag, host, port in asked:
+        try:
+            bind(host, port).close()
+        except UsageError as error:
+            raise UsageError(f"{flag}: {error}") from None
+
+
+AGENT_END_TIMEOUT_S = 20.0
+RESTS = 200  # after a look at the job, as many times its own length
+
+
+def launch(options: RunOptions, remarks: Sequence[str]) -> int:
+    """Run the job to its end, or go on with one whose controller died. Returns the exit code.
+
+    Raises UsageError before anything was started.
+    """
+    run_dir = RunDirectory(options.run_dir)
+    if options.reusable_name and (archive := _archive_finished_run(run_dir)) is not None:
+        remarks = [*remarks, f"the previous run with this --rdzv-id was moved to {archive}"]
+    taken = _take_up(options, run_dir)
+    try:
+        sock = bind(*_where(options, taken))
+    except UsageError:
+        if taken is not None:
+            taken.ledger.close()
+        raise
+    host, port = sock.getsockname()[:2]
+    try:
+        advertise = advertised(options, host)
+        refuse_taken_ports(options.node, advertise)
+        if taken is None:
+            run_dir.make()
+        ledger = taken.ledger if taken is not None else Ledger(run_dir.ledger)
+    except KeepstepError:
+        sock.close()
+        raise
+    over = False
+    try:
+        job = _Job(options, run_dir, ledger, (host, port), advertise, taken)
+        named = options.endpoint or options.bind
+        name = None if is_wildcard(named.host) else named.host
+        app = build_app(job.controller, open_metrics=options.telemetry.open_metrics, beside=job.beside)
+        server = Server(app, sock, name=name, tls=options.trust.tls)
+        try:
+            with asyncio.Runner(loop_factory=gathering_loop) as runner:
+                return runner.run(job.run(server, remarks))
+        finally:
+            job.terminal.close()
+            over = not options.outlived or resume.is_over(ledger)
+    finally:
+        with contextlib.suppress(LedgerWriteFailed):
+            ledger.close()
+        if over:
+            run_dir.withdraw_address()
+        sock.close()
+
+
+def _archive_finished_run(run_dir: RunDirectory) -> Path | None:
+    """Rename the directory to NAME.1, NAME.2, ... if its run has ended. Raises UsageError."""
+    if not run_dir.ledger.exists():
+        return None
+    with LedgerReader(run_dir.ledger) as ledger:
+        if not any(entry.kind == "end" for entry in ledger.entries()):
+            return None
+    names = (Path(f"{run_dir.path}.{number}") for number in itertools.count(1))
+    try:
+        return run_dir.path.rename(next(name for name in names if not name.exists()))
+    except OSError as error:
+        raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
+
+
+def _take_up(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
+    """The run that lies in the run directory already; None for a new one. Raises UsageError."""
+    if not run_dir.ledger.exists():
+        return None
+    if not options.outlived:
+        Ledger(run_dir.ledger).close()  # a newer or foreign ledger is refused in its own words
+        raise UsageError(f"{run_dir.path} already holds a run: choose another --log-dir")
+    name = options.job if options.job_named else None
+    taken = resume.take_up(run_dir, _spec(options), job=name, token=options.trust.token)
+    failover.refuse_superseded(taken, options)
+    return taken
+
+
+def _where(options: RunOptions, taken: resume.TakenUp | None) -> tuple[str, int]:
+    """Where to listen: agents look for a controller that was away where it was before."""
+    if taken is None or options.bind.port != 0:
+        return options.bind.host, options.bind.port
+    return taken.host, taken.port
+
+
+class _Job:
+    """The pieces of one running job, and how they are wired."""
+
+    def __init__(
+        self,
+        options: RunOptions,
+        run_dir: RunDirectory,
+        ledger: Ledger,
+        bound: tuple[str, int],
+        advertise: str,
+        taken: resume.TakenUp | None,
+    ) -> None:
+        self._options = options
+        self._bound = bound
+        self._taken = taken
+        self._advertise = advertise
+        self._run_dir = run_dir
+        self._ledger = ledger
+        self._started_s = time.monotonic()
+        self._stops_asked = 0
+        self._view: dict[str, Any] | None = None
+        self._has_agent = options.node is not None
+        self._own: Agent | None = None
+        self.terminal = Terminal(
+            draw=lambda: draw_table(self._view), progress=lambda: progress_line(self._view)
+        )
+        spec = _spec(options) if taken is None else taken.spec
+        config = replace(_machine_config(options), job=spec.job)
+        self._entries = () if taken is None else taken.entries
+        self.controller = Controller(
+            machine=JobMachine(config) if taken is None else taken.machine(config),
+            spec=spec,
+            token=options.trust.token or (new_token() if taken is None else taken.token),
+            ledger=ledger,
+            say=self.terminal.say,
+            outlived=options.outlived,
+            policy=options.policy,
+            succession=failover.succession_of(options, spec, self._entries, bound[1]),
+        )
+        self._webhook = self._make_webhook()
+
+    def _make_webhook(self) -> Webhook | None:
+        told = self._options.telemetry
+        if told.webhook is None:
+            return None
+        from keepstep.controller.webhook import Webhook  # its HTTP client is a tenth of the command's start
+
+        webhook = Webhook(told.webhook, told.secret, self.controller.spec.job, self.terminal.say)
+        self.controller.incidents.on_change = webhook.tell
+        self.controller.metrics.webhook = webhook.numbers
+        return webhook
+
+    async def run(self, server: Server, remarks: Sequence[str]) -> int:
+        options, say = self._options, self.terminal.say
+        for remark in remarks:
+            say(remark, "warning")
+        job = self.controller.spec.job
+        size = f"{counted(options.world_size, 'rank')}, {counted(options.spares, 'spare')}"
+        say(f"job {job}: {size}, run directory {self._run_dir.path}")
+        if self._taken is not None:
+            count = len(self._taken.entries)
+            say(f"it goes on from entry {count} of its ledger; its agents are awaited at {server.url}")
+        if options.node is None or options.endpoint is not None:
+            say(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
+        with self._signals():
+            server.start()
+            try:
+                self._run_dir.publish_address(
+                    server.url,
+                    job,
+                    self.controller.token,
+                    read_token(self.controller.token),
+                    options.trust.tls,
+                    named=options.estate is None,
+                )
+                if options.outlived:
+                    again = command_again(sys.argv, options.script, self._run_dir.path, os.environ)
+                    beside = options.node is not None
+                    resume.keep(self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=beside)
+            except OSError as error:
+                say(f"neither keepstep status nor a later controller will find this job: {error}", "warning")
+            if options.slurm_borrow is not None:
+                lender = slurm_lender(options, self._run_dir, server.url, job)
+                self.controller.lending = Lending(lender, self.controller.report)
+            node = options.node
+            agent = None if node is None else asyncio.create_task(self._agent(server.url, node), name="agent")
+            looking = asyncio.create_task(self._look(), name="look")
+            heads = Heads(self._ledger, options.telemetry.signer, self.controller.note, say)
+            telling = asyncio.create_task(heads.run(), name="heads")
+            touch = asyncio.create_task(
+                failover.keep_in_touch(self.controller, self._entries, server.url, options)
+            )
+            if self._webhook is not None:
+                self._webhook.start()
+            try:
+                limits.raise_open_files()  # an agent each, and it may be a controller's process only
+                with short_pauses():
+                    code = await self.controller.run()
+            finally:
+                looking.cancel()
+                telling.cancel()
+                touch.cancel()
+                if agent is not None:
+                    await self._end_agent(agent)
+                if self._webhook is not None:
+                    await self._webhook.close()
+                await server.stop()
+        heads.seal()
+        say(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
+        return code
+
+    def _token_hint(self) -> str:
+        """The file that a user may hand to the nodes."""
+        return "FILE" if self._options.trust.token else str(self._run_dir.token_file)
+
+    async def _agent(self, url: str, node: NodeOptions) -> None:
+        """The embedded agent; however it ends, the controller hears of it."""
+        reason = "the agent has ended"
+        name = node.name or "node0"
+        gpu_count.warn_of_shortage(node.slots, self.terminal.say)
+        try:
+            self._own = Agent(
+                AgentConfig(
+                    controller_url=url.replace("http", "ws", 1) + "/agent",
+                    token=self.controller.token,
+                    tls=node.trust.tls,
+                    node=name,
+                    slots=node.slots,
+                    labels=node.labels,
+                    metrics=node.metrics,
+                    health=watch_of(node.sources, name, node.slots, self._run_dir.path, self.terminal.say),
+                    run_dir=self._run_dir.path,
+                    advertise=self._advertise,
+                    peer_port=node.peer_port,
+                    embedded=True,
+                    stop_grace_s=node.stop_grace_s,
+                    cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.say),
+                    console=self._show,
+                )
+            )
+            await self._own.run()
+        except Exception as error:
+            logging.getLogger("keepstep").debug("the agent failed", exc_info=True)
+            reason = f"the agent failed: {error or type(error).__name__}"
+            if isinstance(error, UsageError) and self._taken is None:  # nobody trains yet
+                self.controller.request_stop(hard=True, refusal=str(error))
+            else:
+                self.terminal.say(reason, "error")
+        finally:
+            self._has_agent = False
+            self.controller.lose_agent(name, reason)
+
+    def beside(self) -> str | None:
+        """Where other nodes reach this node's agent: empty until it listens, None where there is none (any more)."""
+        if not self._has_agent:
+            return None
+        return "" if self._own is None else self._own.peer
+
+    async def _look(self) -> None:
+        """Keep a picture for the terminal's thread: the machine itself is the loop's alone.
+
+        While it is made nobody is heard: of a large world it holds the rows that the table draws, and a small part of
+        the time may go there.
+        """
+        while True:
+            began_s = time.monotonic()
+            self._view = self.controller.status(MAX_ROWS)
+            await tick(self.terminal.refresh_s, RESTS * (time.monotonic() - began_s))
+
+    async def _end_agent(self, agent: asyncio.Task[None]) -> None:
+        """The agent leaves by itself after Stop; cancelled, it still ends its workers before it returns."""
+        replaced = self.controller.deputies.council.superseded  # then nobody tells it to stop
+        done, _ = await asyncio.wait({agent}, timeout=0 if replaced else AGENT_END_TIMEOUT_S)
+        if not done:
+            agent.cancel()
+            await asyncio.wait({agent}, timeout=AGENT_END_TIMEOUT_S)
+
+    def _show(self, line: ConsoleLine) -> None:
+        assert self._options.node is not None
+        shown, slot = self._options.node.shown_slots, self.controller.slot_of(line.worker)
+        if shown is None or slot is None or slot in shown:
+            self.terminal.line(line.text, error=line.stream == "stderr")
+
+    @contextlib.contextmanager
+    def _signals(self) -> Iterator[None]:
+        loop = asyncio.get_running_loop()
+        for number in {*STOP_SIGNALS, *self._options.signals}:
+            loop.add_signal_handler(number, self._asked_to_stop, number)
+        try:
+            yield
+        finally:
+            for number in {*STOP_SIGNALS, *self._options.signals}:
+                loop.remove_signal_handler(number)
+
+    def _asked_to_stop(self, number: signal.Signals) -> None:
+        self._stops_asked += 1
+        name = signal.Signals(number).name
+        if self._stops_asked == 1:
+            self.terminal.say(f"{name}: ending the job in order (once more: at once)", "warning")
+        else:
+            self.terminal.say(f"{name} again: ending the job at once", "warning")
+        self.controller.request_stop(name, hard=self._stops_asked > 1)
+
+
+def slurm_lender(options: RunOptions, run_dir: RunDirectory, url: str, job: str) -> Slurm:
+    """Whose low-priority jobs make room for a rank, and how an agent is started there."""
+
+    def agent(node: str) -> list[str]:
+        tls = options.trust.tls
+        files = (
+            ()
+            if tls is None
+            else ("--tls-cert", str(tls.cert), "--tls-key", str(tls.key), "--tls-ca", str(tls.ca))
+        )
+        return [
+            *(sys.executable, "-m", "keepstep", "agent", "--join", url),
+            *("--token-file", str(run_dir.token_file)),
+            *("--node", node, "--slots", str(options.ranks_per_node), "--spare-node"),
+            *("--log-dir", str(run_dir.path / node), *files),
+        ]
+
+    where = hashlib.sha256(str(run_dir.path.resolve()).encode()).hexdigest()[:8]  # two may have one name
+    return Slurm(
+        job=f"{job}-{where}",
+        partition=options.slurm_borrow or "",
+        own_partition=options.slurm_partition,
+        agent=agent,
+    )
+
+
+def _machine_config(options: RunOptions) -> JobConfig:
+    optional: dict[str, Any] = {} if options.max_restarts is None else {"max_restarts": options.max_restarts}
+    return JobConfig(
+        world_size=options.world_size,
+        spares=options.spares,
+        job=options.job,
+        spare_timeout_s=options.spare_timeout_s,
+        switch_timeout_s=options.timeouts.get("switch", RULES["switch"].minimum_s),
+        scale_switch_timeout="switch" not in options.timeouts,
+        spare_check_s=options.spare_check_s,
+        spare_memory_bytes=options.spare_memory_bytes,
+        borrows=options.slurm_borrow is not None,
+        stop_grace_s=options.stop_grace_s,
+        observe=options.mode == "observe",
+        nodes=options.nnodes,
+        ranks_per_node=options.ranks_per_node,
+        replace_unit=options.replace_unit,
+        policy=options.policy,
+        default_restart_budget=options.max_restarts is None,
+        expects_init=options.launch == "script" and calls_init(Path(options.script)),
+        **optional,
+    )
+
+
+def _spec(options: RunOptions) -> JobSpec:
+    return JobSpec(
+        job=options.job,
+        script=options.script,
+        args=options.args,
+        world_size=options.world_size,
+        ranks_per_node=options.ranks_per_node,
+        spares=options.spares,
+        launch=options.launch,
+        mode=options.mode,
+        record_bytes=options.record_limit_bytes,
+        record_ack_s=options.record_ack_s,
+        fill_grace_s=options.fill_grace_s,
+        tee=options.tee,
+        redirects=options.redirects,
+        working_dir=os.getcwd(),
+        preload=options.preload,
+        env=options.env,
+        hang_timeout_s=options.hang_timeout_s,
+        replica_check_steps=options.replica_check_steps,
+        timeouts=options.timeouts,
+        state_transport=options.state_transport,
+        judged_above=judged_above(options.policy),
+    )

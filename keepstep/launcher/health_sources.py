@@ -1,0 +1,77 @@
+"""Builds the sources of this node's health from what the user chose."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from keepstep.config.health import SourceOptions
+from keepstep.core.devices import visible_devices
+from keepstep.monitor.gpus import GPUS
+from keepstep.monitor.runner import Watch
+from keepstep.monitor.source import Place, Source
+from keepstep.monitor.sources.host import HostSource
+from keepstep.monitor.sources.infiniband import PORTS, InfinibandSource
+from keepstep.monitor.sources.kernel import KMSG, KernelSource
+from keepstep.monitor.sources.kubernetes import KubernetesSource
+from keepstep.monitor.sources.nvml import NvmlSource
+from keepstep.monitor.sources.prometheus import PrometheusSource
+from keepstep.monitor.sources.slurm import SlurmSource
+from keepstep.monitor.sources.spool import DroppedReports
+
+# In the order of `config.SOURCES`.
+CLASSES: Mapping[str, type[Source]] = {
+    "host": HostSource,
+    "kernel": KernelSource,
+    "nvml": NvmlSource,
+    "report": DroppedReports,
+    "prometheus": PrometheusSource,
+    "infiniband": InfinibandSource,
+    "slurm": SlurmSource,
+    "kubernetes": KubernetesSource,
+}
+
+
+def watch_of(
+    options: SourceOptions, node: str, slots: int, run_dir: Path, say: Callable[[str, str], None]
+) -> Watch | None:
+    """What watches this node; None where no source was asked for."""
+    place = Place(node, slots, visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES")))
+    sources = [_source(name, options, place, run_dir) for name in options.names]
+    if not sources:
+        return None
+    return Watch(node, sources, say=say, asked=options.names if options.asked else ())
+
+
+def drop_directory(run_dir: Path, node: str) -> Path:
+    """Where a node's own checks drop their reports, unless the settings say otherwise."""
+    return run_dir / "health" / node
+
+
+def _source(name: str, options: SourceOptions, place: Place, run_dir: Path) -> Source:
+    match name:
+        case "host":
+            return HostSource(place, (run_dir, Path("/dev/shm"), Path("/tmp")))
+        case "kernel":
+            file, gpus = options.of("kernel", "file", KMSG), options.of("kernel", "gpus", GPUS)
+            return KernelSource(place, Path(file), gpus=Path(gpus))
+        case "nvml":
+            return NvmlSource(place)
+        case "report":
+            folder = options.of("report", "directory")
+            return DroppedReports(place, Path(folder) if folder else drop_directory(run_dir, place.node))
+        case "prometheus":
+            return PrometheusSource(place, _where(name, options), options.of(name, "metrics"))
+        case "infiniband":
+            return InfinibandSource(place, Path(options.of(name, "root", PORTS)))
+        case "slurm":
+            return SlurmSource(place, options.of(name, "node", ""))
+        case "kubernetes":
+            return KubernetesSource(place, _where(name, options), options.of(name, "node", ""))
+        case _:
+            raise AssertionError(f"unknown source {name}")
+
+
+def _where(name: str, options: SourceOptions) -> str:
+    return str(options.of(name, "url") or options.of(name, "file", ""))

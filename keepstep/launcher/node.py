@@ -1,0 +1,192 @@
+"""This machine as a node of somebody else's job: find the controller, serve it, end with the job's exit code.
+
+Used by `keepstep agent` and by `keepstep run` on every node but the first. It does not host a controller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from keepstep.agent.agent import Agent
+from keepstep.agent.config import AgentConfig, ConsoleLine
+from keepstep.client.connect import Meeting, NotThere, check_way, meet
+from keepstep.config import gpu_count, numa
+from keepstep.config.addresses import Endpoint, node_name, own_address
+from keepstep.config.node_rank import unique_name
+from keepstep.config.options import NodeOptions
+from keepstep.config.settings import STOP_SIGNALS
+from keepstep.core.replicas.formatting import counted
+from keepstep.errors import ProtectionError
+from keepstep.launcher.console import Terminal
+from keepstep.launcher.controller_host import ControllerHost, moved_to
+from keepstep.launcher.health_sources import watch_of
+from keepstep.ledger.rundir import DEFAULT_PARENT
+
+EXIT_ABANDONED = 75  # EX_TEMPFAIL: nothing is wrong here, the job's controller is gone or never came
+RETRY_S = 0.5
+SAY_AGAIN_S = 30.0
+
+
+def join(
+    node: NodeOptions, endpoint: Endpoint, remarks: Sequence[str], *, working_dir: str | None = None
+) -> int:
+    """Serve the controller at `endpoint` until the job ends. Returns its exit code; raises UsageError."""
+    terminal = Terminal()
+    try:
+        return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(remarks))
+    finally:
+        terminal.close()
+
+
+class _Node:
+    """One agent and what surrounds it: signals, the terminal, the wait for the controller."""
+
+    def __init__(
+        self, node: NodeOptions, endpoint: Endpoint, terminal: Terminal, working_dir: str | None
+    ) -> None:
+        self._node = node
+        self._endpoint = endpoint
+        self._terminal = terminal
+        self._working_dir = working_dir
+        self._agent: Agent | None = None
+        self._signal: signal.Signals | None = None
+        self._stopped = asyncio.Event()
+        self._caught = {*STOP_SIGNALS, *node.signals, node.drain_signal}
+
+    async def run(self, remarks: Sequence[str]) -> int:
+        for remark in remarks:
+            self._terminal.say(remark, "warning")
+        with self._signals():
+            meeting = await self._find_controller()
+            if meeting is None:
+                assert self._signal is not None
+                return 128 + self._signal
+            return await self._serve(meeting)
+
+    async def _serve(self, meeting: Meeting) -> int:
+        node, say = self._node, self._terminal.say
+        advertise = own_address(node.advertise, "--advertise") if node.advertise else meeting.local_address
+        run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / meeting.job
+        name = node.name or node_name(advertise)
+        if node.unranked:
+            name = unique_name(name, meeting.job)
+        say(
+            f"{name} ({advertise}, {counted(node.slots, 'slot')}) joins job {meeting.job} at {self._endpoint}, "
+            f"run directory {run_dir}"
+        )
+        url = self._endpoint.url(tls=node.trust.tls is not None)
+        assert node.trust.token is not None
+        host = ControllerHost(node.trust, say)
+        host.adopt(run_dir, name)
+        gpu_count.warn_of_shortage(node.slots, say)
+        self._agent = Agent(
+            AgentConfig(
+                controller_url=url.replace("http", "ws", 1) + "/agent",
+                controller_named=self._endpoint.named,
+                token=node.trust.token,
+                tls=node.trust.tls,
+                node=name,
+                slots=node.slots,
+                labels=node.labels,
+                metrics=node.metrics,
+                health=watch_of(node.sources, name, node.slots, run_dir, say),
+                run_dir=run_dir,
+                advertise=advertise,
+                peer_port=node.peer_port,
+                working_dir=self._working_dir,
+                stop_grace_s=node.stop_grace_s,
+                signal_grace_s=node.signal_grace_s,
+                cpus=numa.bindings(node.numa_binding, node.slots, say),
+                isolation_timeout_s=node.isolation_timeout_s,
+                console=self._show,
+                say=say,
+                host_controller=host.start,
+            )
+        )
+        if self._signal is not None:
+            return 128 + self._signal
+        try:
+            await self._agent.run()
+        except ProtectionError as error:
+            if self._signal is None:
+                say(f"{name} leaves: {error}", "error")
+                return EXIT_ABANDONED if self._agent.joined else 1
+        finally:
+            await host.end(over=self._agent.ended is not None)
+        ended = self._agent.ended
+        if ended is None:
+            assert self._signal is not None
+            where = ", its ranks play elsewhere" if self._agent.draining.done else ""
+            say(f"{name} has left the job after {self._signal.name}{where}")
+            return 0 if self._agent.draining.done else 128 + self._signal
+        say(
+            f"job {meeting.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": ")
+        )
+        return ended.exit_code
+
+    async def _find_controller(self) -> Meeting | None:
+        """Wait until it answers; None when told to stop meanwhile. Raises UsageError when it never will."""
+        trust, timeout_s = self._node.trust, self._node.join_timeout_s
+        assert trust.token is not None
+        started_s = time.monotonic()
+        say_s = started_s + 1.0
+        first, moved = self._endpoint, moved_to(self._node.run_dir)
+        while self._signal is None:
+            try:
+                meeting = await asyncio.to_thread(meet, self._endpoint, trust.token, trust.tls)
+                await asyncio.to_thread(check_way, meeting, self._endpoint)
+                return meeting
+            except NotThere as error:
+                if moved is not None:
+                    self._endpoint = moved if self._endpoint == first else first
+                now_s = time.monotonic()
+                if now_s - started_s >= timeout_s:
+                    raise ProtectionError(
+                        f"no controller at {self._endpoint} after {timeout_s:.0f} s: {error}"
+                    ) from None
+                if now_s >= say_s:
+                    self._terminal.say(f"waiting for the controller at {self._endpoint}: {error}")
+                    say_s = now_s + SAY_AGAIN_S
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopped.wait(), RETRY_S)
+        return None
+
+    def _show(self, line: ConsoleLine) -> None:
+        self._terminal.line(line.text, error=line.stream == "stderr")
+
+    # ---- signals ----------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _signals(self) -> Iterator[None]:
+        loop = asyncio.get_running_loop()
+        for number in self._caught:
+            loop.add_signal_handler(number, self._asked_to_stop, signal.Signals(number))
+        try:
+            yield
+        finally:
+            for number in self._caught:
+                loop.remove_signal_handler(number)
+
+    def _asked_to_stop(self, number: signal.Signals) -> None:
+        again, self._signal = self._signal is not None, number
+        self._stopped.set()
+        node, agent = self._node, self._agent
+        if again:
+            self._terminal.say(f"{number.name} again: this node's workers end at once", "warning")
+        elif (
+            agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
+        ):
+            grace_s = node.drain_grace_s or agent.draining.default_grace_s()
+            text = f"{number.name}: this node's ranks have {grace_s:g} s to move away, then it leaves"
+            self._terminal.say(f"{text} (once more: at once)", "warning")
+            agent.drain(number.name, grace_s)
+            return
+        else:
+            self._terminal.say(f"{number.name}: this node leaves the job (once more: at once)", "warning")
+        if self._agent is not None:
+            self._agent.leave(number.name, hard=again, forward=number)

@@ -1,0 +1,58 @@
+"""KEEPSTEP_DISABLE=1 under `keepstep run`: the job is handed to torchrun, ranks and script as they are."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from keepstep.config.options import RunOptions
+from keepstep.config.settings import DEFAULT_SIGNALS
+from keepstep.errors import UsageError
+
+
+def torchrun_command(options: RunOptions) -> list[str]:
+    """The command line of the same job without Keepstep: no spares, no ledger, no repair."""
+    how = {"script": [], "module": ["--module"], "program": ["--no-python"]}[options.launch]
+    where = ["--standalone"]
+    if options.endpoint is not None and options.rank_inferred and options.nnodes > 1:
+        where = [
+            *(
+                "--nnodes",
+                str(options.nnodes),
+                "--rdzv-backend",
+                "c10d",
+                "--rdzv-endpoint",
+                str(options.endpoint),
+            ),
+            *("--rdzv-conf", f"is_host={int(not options.joins)}"),
+        ]
+    elif options.endpoint is not None:
+        where = [
+            *("--nnodes", str(options.nnodes), "--node-rank", str(options.node_rank)),
+            *("--master-addr", options.endpoint.host, "--master-port", str(options.endpoint.port)),
+        ]
+    if (options.tee, options.redirects) != ("0", "0"):
+        where += ["--log-dir", str(options.run_dir), "--tee", options.tee, "--redirects", options.redirects]
+    if options.node is not None and options.node.shown_slots is not None:
+        where += ["--local-ranks-filter", ",".join(map(str, sorted(options.node.shown_slots)))]
+    if options.node is not None and options.node.numa_binding is not None:
+        where += ["--numa-binding", options.node.numa_binding]
+    if options.signals != DEFAULT_SIGNALS:
+        where += ["--signals-to-handle", ",".join(one.name for one in options.signals)]
+    if "KEEPSTEP_LOCAL_RANK_IS_VIRTUAL" in options.env:
+        where += ["--virtual-local-rank"]
+    return [
+        *(sys.executable, "-m", "torch.distributed.run", *where),
+        *("--nproc-per-node", str(options.ranks_per_node), *how, options.script, *options.args),
+    ]
+
+
+def hand_over(options: RunOptions) -> None:
+    """Become torchrun: this process is replaced and does not return. A node for spares has nothing to do."""
+    unranked_spare = options.node is not None and options.node.unranked and "keepstep" in options.node.labels
+    if options.node_rank >= options.nnodes or unranked_spare:
+        raise UsageError("KEEPSTEP_DISABLE=1: torchrun has no spares, so this node is not needed")
+    sys.stdout.flush()
+    sys.stderr.flush()
+    command = torchrun_command(options)
+    os.execv(command[0], command)

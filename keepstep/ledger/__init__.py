@@ -1,0 +1,1 @@
+"""What a job stores: the hash-chained ledger, the run directory and the views read from them."""

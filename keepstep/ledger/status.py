@@ -1,0 +1,171 @@
+"""The job as people see it: one flat picture from the machine's snapshot, or from the ledger afterwards.
+
+`status`, the live table and `--json` show this; nothing is decided from it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.store import Entry
+
+
+def live_status(
+    snapshot: Mapping[str, Any], book: IncidentBook, *, mode: str, started_s: float
+) -> dict[str, Any]:
+    """The picture of a running job. `started_s`: Unix time."""
+    over = snapshot["exit_code"] is not None
+    players = [_row(one, one["rank"], "playing", over) for one in snapshot["ranks"]]
+    spares = [_row(one, None, one.get("readiness") or "starting", over) for one in snapshot["spares"]]
+    waiting = snapshot.get("waiting")
+    return {
+        "job": snapshot["job"],
+        "mode": mode,
+        "state": snapshot["state"],
+        "started_s": started_s,
+        "ended_s": None,
+        "world_size": snapshot["world_size"],
+        "generation": snapshot["generation"],
+        # A replacement has no step until it has its state; the job has not gone back to 0.
+        "step": min((one["step"] for one in players if one["step"]), default=0),
+        "published": snapshot["published"],
+        "workers": players + spares,
+        **({"workers_not_shown": hidden} if (hidden := snapshot.get("ranks_not_shown")) else {}),
+        "nodes": _nodes(snapshot.get("nodes") or (), players, spares),
+        "spares": _readiness(spares),
+        "spares_wanted": snapshot.get("spares_wanted"),
+        "slots_free": len(snapshot.get("free_slots") or ()),
+        "waiting_for": waiting["for"] if waiting else None,
+        "gives_up_s": _unix_time_s(waiting["until_s"]) if waiting else None,
+        "moves": snapshot.get("moves", []),
+        "fill": snapshot.get("fill", []),
+        "draining": snapshot.get("draining", {}),
+        "restarts": snapshot["restarts"],
+        "ledger_lost": snapshot["ledger_lost"],
+        "unkept_ranks": snapshot.get("unkept_ranks", []),
+        "protection": snapshot.get("protection"),
+        "exit_code": snapshot["exit_code"],
+        "reason": snapshot["reason"] or None,
+        "incident": book.newest(),
+        "incidents": book.count(),
+    }
+
+
+def _unix_time_s(machine_s: float | None) -> int | None:
+    """A time of the machine, which counts this process's monotonic clock. Whole seconds: two looks agree."""
+    return None if machine_s is None else round(machine_s - time.monotonic() + time.time())
+
+
+def _nodes(
+    nodes: Sequence[Mapping[str, Any]],
+    players: Iterable[Mapping[str, Any]],
+    spares: Iterable[Mapping[str, Any]],
+) -> list[dict[str, Any]]:
+    """Each node with what runs on it; `state` is the core's word on its agent, null where it has none."""
+    ranks: dict[str, list[int]] = {}
+    for row in players:
+        ranks.setdefault(row["node"], []).append(row["rank"])
+    waiting = Counter(row["node"] for row in spares)
+    return [
+        {
+            "node": node["node"],
+            "state": node.get("state"),
+            "silent_s": node.get("silent_s"),
+            "slots": node.get("slots"),
+            "labels": dict(node.get("labels") or {}),
+            "ranks": ranks.get(node["node"], []),
+            "spares": waiting[node["node"]],
+        }
+        for node in nodes
+    ]
+
+
+def _readiness(spares: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    """How many spares could take over a rank how soon."""
+    return {state: sum(row["state"] == state for row in spares) for state in ("hot", "warm", "starting")}
+
+
+def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) -> dict[str, Any]:
+    standing = worker.get("standing")
+    if over:
+        state = "ended"
+    elif rank is not None and standing in ("ending", "exited", "unknown"):
+        state = "dead"
+    return {
+        "worker": worker["worker"],
+        "rank": rank,
+        "node": worker["node"],
+        "slot": worker["slot"],
+        "pid": worker.get("pid"),
+        "state": state,
+        "step": worker["step"],
+    }
+
+
+def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
+    """The same picture of a job whose controller is gone: what the ledger alone can tell.
+
+    `state` is "lost" when no end was written: the controller was killed, or the machine went down.
+    """
+    book = IncidentBook.from_entries(entries)
+    job: dict[str, Any] = {}
+    generation: dict[str, Any] = {}
+    places: dict[int, dict[str, Any]] = {}
+    end: dict[str, Any] = {}
+    for entry in entries:
+        body = entry.value()
+        if entry.kind == "job":
+            job = {**body, "started_s": entry.time_s}
+        elif entry.kind == "generation":
+            generation = body
+        elif entry.kind == "note" and body.get("about") == "worker":
+            places[body["worker"]] = body
+        elif entry.kind == "end":
+            end = {**body, "ended_s": entry.time_s}
+    exit_code = end.get("exit_code")
+    steps = end.get("steps")  # none in ledgers of earlier versions
+    return {
+        "job": job.get("job", ""),
+        "mode": "observe" if job.get("observe") else "run",
+        "state": "lost" if not end else "finished" if exit_code == 0 else "failed",
+        "started_s": job.get("started_s"),
+        "ended_s": end.get("ended_s"),
+        "world_size": job.get("world_size", 0),
+        "generation": generation.get("number"),
+        "step": steps,
+        "published": steps,
+        "workers": [
+            {
+                "worker": worker,
+                "rank": rank,
+                "node": places.get(worker, {}).get("node"),
+                "slot": places.get(worker, {}).get("slot"),
+                "pid": None,
+                "state": "ended" if end else "unknown",
+                "step": steps if exit_code == 0 else None,
+            }
+            for rank, worker in enumerate(generation.get("ranks", ()))
+        ],
+        "nodes": [],
+        "spares": None,
+        "spares_wanted": None,
+        "slots_free": None,
+        "waiting_for": None,
+        "gives_up_s": None,
+        "moves": [],
+        "fill": [],
+        "draining": {},
+        "deputies": [],
+        "restarts": None,
+        "ledger_lost": None,
+        "unkept_ranks": [],
+        "protection": None,
+        "exit_code": exit_code,
+        "reason": end.get("reason"),
+        "incident": book.newest(),
+        "incidents": book.count(),
+    }

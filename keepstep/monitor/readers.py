@@ -1,0 +1,154 @@
+"""Lines that somebody else writes: a log file followed across rotation, and the kernel's ring buffer.
+
+Both begin at the end: what was there before the watch is history. A line is given once, when it is whole.
+
+Text from a URL or a file of this machine, with a bound and a deadline; no proxy is asked.
+"""
+
+from __future__ import annotations
+
+import http.client
+import os
+import ssl
+import time
+import urllib.request
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+MAX_LINE_BYTES = 8192
+MAX_READ_BYTES = 1 << 20  # of a file at one poll: a flood is read over several
+MAX_RECORDS = 10_000
+
+
+class FileLines:
+    """Follows a file by name, through rename-and-create, copy-and-truncate and a time without any file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor = -1
+        self._partial = b""
+        self._skipping = False  # within a line that was too long
+
+    def open(self) -> None:
+        """Stand at its end. Raises OSError when it cannot be read."""
+        self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        os.lseek(self._descriptor, 0, os.SEEK_END)
+
+    def new(self) -> Iterator[str]:
+        """The lines that became whole since the last call."""
+        if self._descriptor >= 0:
+            if os.fstat(self._descriptor).st_size < os.lseek(self._descriptor, 0, os.SEEK_CUR):
+                os.lseek(self._descriptor, 0, os.SEEK_SET)  # truncated: what follows is new
+                self._partial, self._skipping = b"", False
+            # The rest of an old file comes before a new one's beginning.
+            yield from self._read()
+        if self._replaced():
+            if self._partial and not self._skipping:
+                yield self._partial.decode("utf-8", "replace")  # nobody will complete it
+            self._partial, self._skipping = b"", False
+            self.close()
+            try:
+                self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            except OSError:
+                return  # it will come
+            yield from self._read()
+
+    def close(self) -> None:
+        """No file is open afterwards."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _replaced(self) -> bool:
+        """Whether another file has the name now; one that was read only in part is finished first."""
+        try:
+            there = os.stat(self._path)
+        except OSError:
+            return False
+        if self._descriptor < 0:
+            return True
+        ours = os.fstat(self._descriptor)
+        read_all = os.lseek(self._descriptor, 0, os.SEEK_CUR) >= ours.st_size
+        return read_all and (there.st_dev, there.st_ino) != (ours.st_dev, ours.st_ino)
+
+    def _read(self) -> Iterator[str]:
+        left = MAX_READ_BYTES
+        while left > 0 and (data := os.read(self._descriptor, min(left, 65536))):
+            left -= len(data)
+            *whole, self._partial = (self._partial + data).split(b"\n")
+            for line in whole:
+                if not self._skipping:
+                    yield line[:MAX_LINE_BYTES].decode("utf-8", "replace")
+                self._skipping = False
+            if len(self._partial) > MAX_LINE_BYTES:
+                if not self._skipping:
+                    yield self._partial[:MAX_LINE_BYTES].decode("utf-8", "replace")
+                self._partial, self._skipping = b"", True
+
+
+class KernelRing:
+    """/dev/kmsg: one record a read; those that were overwritten unread are lost, and the next is there."""
+
+    def __init__(self, path: Path = Path("/dev/kmsg")) -> None:
+        self._path = path
+        self._descriptor = -1
+
+    def open(self) -> None:
+        """Stand at its end. Raises OSError without the permission (CAP_SYSLOG, where dmesg is restricted)."""
+        self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        os.lseek(self._descriptor, 0, os.SEEK_END)
+
+    def new(self) -> Iterator[str]:
+        """The messages since the last call."""
+        for _ in range(MAX_RECORDS):
+            try:
+                record = os.read(self._descriptor, MAX_LINE_BYTES)
+            except BlockingIOError:
+                return
+            except BrokenPipeError:
+                continue
+            if not record:
+                return
+            _, _, text = record.decode("utf-8", "replace").partition(";")
+            yield text.partition("\n")[0]
+
+    def close(self) -> None:
+        """Not open afterwards."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+
+MOST_BYTES = 16 << 20
+TIMEOUT_S = 10.0
+
+
+def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: Path | None = None) -> str:
+    """`authority`: whose certificates a https server must show. Raises OSError with one line."""
+    if not where.startswith(("http://", "https://")):
+        descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a pipe would wait for ever
+        with os.fdopen(descriptor, "rb") as file:
+            return _bounded(file.read(MOST_BYTES + 1), where)
+    context = ssl.create_default_context(cafile=authority) if authority is not None else None
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    )
+    until_s = time.monotonic() + TIMEOUT_S
+    data = bytearray()
+    try:
+        with opener.open(
+            urllib.request.Request(where, headers=dict(headers or {})), timeout=TIMEOUT_S
+        ) as answer:
+            while len(data) <= MOST_BYTES and (part := answer.read1(1 << 16)):
+                data += part
+                if time.monotonic() > until_s:
+                    raise TimeoutError(f"{where} is not through after {TIMEOUT_S:g} s")
+    except http.client.HTTPException as error:
+        raise OSError(f"{where}: {error!r}") from None
+    return _bounded(bytes(data), where)
+
+
+def _bounded(data: bytes, where: str) -> str:
+    if len(data) > MOST_BYTES:
+        raise OSError(f"{where} says more than {MOST_BYTES >> 20} MiB")
+    return data.decode("utf-8", "replace")

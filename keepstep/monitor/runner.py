@@ -1,0 +1,175 @@
+"""Polls sources, each on a thread of its own: a driver that hangs takes its source along, nothing else.
+
+What they say goes through one bounded queue to the agent's loop. A source that fails or hangs is told of as
+a signal of its own, kind "source"; it does not know what a signal means.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from keepstep.core.events import HealthSeen, SignalSeen
+from keepstep.monitor.source import NotHereError, Source
+
+MAX_WAITING = 2048  # signals that the loop has not taken yet; the oldest go first
+MAX_SIGNALS = 256  # in one message
+MAX_OF_A_POLL = 1024
+DEADLINE_S = 20.0
+LOOK_S = 1.0
+CLOSE_TIMEOUT_S = 0.5
+
+log = logging.getLogger(__name__)
+
+
+class Watch:
+    """The sources of one node. `run` polls until cancelled.
+
+    `asked`: sources that the user named; what one of those lacks is said, of the others it is only shown.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        sources: Sequence[Source],
+        *,
+        say: Callable[[str, str], None] | None = None,
+        asked: Sequence[str] = (),
+        deadline_s: float = DEADLINE_S,
+    ) -> None:
+        self._node = node
+        self._say = say or (lambda text, level: None)
+        self._asked = frozenset(asked)
+        self._deadline_s = deadline_s
+        self._waiting: collections.deque[SignalSeen] = collections.deque(maxlen=MAX_WAITING)
+        self._runners = [_Runner(source, self._state, self._put) for source in sources]
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._filled = asyncio.Event()
+        self._hanging: set[str] = set()
+
+    async def run(self, send: Callable[[HealthSeen], None]) -> None:
+        """Poll until cancelled; whatever is there goes out in messages of at most MAX_SIGNALS."""
+        self._loop = asyncio.get_running_loop()
+        for runner in self._runners:
+            runner.thread.start()
+        try:
+            while True:
+                # Not wait_for: in Python 3.11 it swallows a cancellation that meets the event.
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_S):
+                        await self._filled.wait()
+                self._filled.clear()
+                self._look_for_hangs(time.monotonic())
+                while self._waiting:
+                    count = min(MAX_SIGNALS, len(self._waiting))
+                    send(
+                        HealthSeen(
+                            node=self._node, signals=tuple(self._waiting.popleft() for _ in range(count))
+                        )
+                    )
+        finally:
+            self._loop = None
+            for runner in self._runners:
+                runner.stop.set()
+            deadline_s = time.monotonic() + CLOSE_TIMEOUT_S
+            for runner in self._runners:  # daemons: one that hangs is left behind
+                runner.thread.join(max(0.0, deadline_s - time.monotonic()))
+
+    # ---- called from the threads ------------------------------------------------------------------
+
+    def _put(self, signals: Iterable[SignalSeen]) -> None:
+        loop = self._loop
+        for count, signal in enumerate(signals):
+            if count >= MAX_OF_A_POLL:
+                break
+            self._waiting.append(signal)
+        if loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+                loop.call_soon_threadsafe(self._filled.set)
+
+    def _state(self, source: str, severity: str, detail: str) -> None:
+        """How a source itself is."""
+        if severity != "info" or (detail.startswith("lacks") and source in self._asked):
+            self._say(f"health source {source}: {detail}", "warning")
+        else:
+            log.info("health source %s: %s", source, detail)
+        self._put(
+            [
+                SignalSeen(
+                    node=self._node, source=source, kind="source", severity=severity, detail=detail[:500]
+                )
+            ]
+        )
+
+    def _look_for_hangs(self, now_s: float) -> None:
+        for runner in self._runners:
+            began_s, name = runner.began_s, runner.source.name
+            hangs = began_s is not None and now_s - began_s > self._deadline_s
+            if hangs and name not in self._hanging:
+                self._hanging.add(name)
+                self._state(name, "warn", f"has not answered for {self._deadline_s:g} s")
+            elif not hangs and name in self._hanging:
+                self._hanging.discard(name)
+                self._state(name, "info", "answers again")
+
+
+class _Runner:
+    """One source on its thread. `began_s`: when the call under way began."""
+
+    def __init__(
+        self,
+        source: Source,
+        state: Callable[[str, str, str], None],
+        put: Callable[[Iterable[SignalSeen]], None],
+    ) -> None:
+        self.source = source
+        self.stop = threading.Event()
+        self.began_s: float | None = None
+        self._state, self._put = state, put
+        self._failing = ""
+        self.thread = threading.Thread(target=self._run, name=f"health-{source.name}", daemon=True)
+
+    def _run(self) -> None:
+        try:
+            self.began_s = time.monotonic()
+            self.source.start()
+            self._state(self.source.name, "info", "works")
+            while not self.stop.is_set():
+                self._poll()
+                self.stop.wait(self.source.interval_s)
+        except NotHereError as error:
+            self._state(self.source.name, "info", f"lacks {error}")
+        except Exception as error:
+            log.debug("health source %s", self.source.name, exc_info=True)
+            self._state(self.source.name, "warn", f"cannot start: {_words(error)}")
+        finally:
+            self.began_s = None
+            try:
+                self.source.close()
+            except Exception:
+                log.debug("health source %s does not close", self.source.name, exc_info=True)
+
+    def _poll(self) -> None:
+        self.began_s = time.monotonic()
+        try:
+            self._put(list(self.source.poll(self.began_s)))
+        except Exception as error:  # one bad reading must not end the watch; it is told once per kind
+            log.debug("health source %s", self.source.name, exc_info=True)
+            if (words := _words(error)) != self._failing:
+                self._failing = words
+                self._state(self.source.name, "warn", f"fails: {words}")
+        else:
+            if self._failing:
+                self._failing = ""
+                self._state(self.source.name, "info", "works again")
+        finally:
+            self.began_s = None
+
+
+def _words(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}".splitlines()[0][:200]

@@ -1,0 +1,1 @@
+"""Health sources, one module per system. Each implements `keepstep.monitor.source.Source`."""

@@ -1,0 +1,98 @@
+"""What Kubernetes thinks of this node: taints that were put on it, and conditions that trouble it.
+
+The node object is read from the API, or from a file that something else keeps up to date. Taints that were there
+at the start are how the node is: GPU nodes have some for good.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+
+from keepstep.core.events import SignalSeen
+from keepstep.monitor.readers import fetched
+from keepstep.monitor.source import NotHereError, Place
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+PRESSURE = "-pressure"  # the kubelet's own word for a moment; the condition says the same
+
+
+class KubernetesSource:
+    """`where`: the node object's URL or file; "": of `node` in the cluster's API, by the pod's own account."""
+
+    name = "kubernetes"
+    needs = "a pod that knows its node (`NODE_NAME`) and may read it, or `file` in `[sources.kubernetes]`"
+    interval_s = 30.0
+    kinds: Mapping[str, str] = {
+        "taint": "warn: a new taint, but for memory, disk and process pressure: cordoned, not ready, going away",
+        "condition": "warn: not ready, or any other condition that is true, as node-problem-detector sets them",
+    }
+
+    def __init__(self, place: Place, where: str = "", node: str = "", *, account: Path = ACCOUNT) -> None:
+        self._place = place
+        self._node = node or os.environ.get("NODE_NAME", "")
+        self._where = where
+        self._account = account
+        self._usual: set[str] | None = None
+
+    def start(self) -> None:
+        if self._where:
+            return
+        host, port = (
+            os.environ.get("KUBERNETES_SERVICE_HOST"),
+            os.environ.get("KUBERNETES_SERVICE_PORT", "443"),
+        )
+        if not host:
+            raise NotHereError("a pod of Kubernetes")
+        if not self._node:
+            raise NotHereError("the node's name (NODE_NAME, from spec.nodeName by the downward API)")
+        host = f"[{host}]" if ":" in host else host
+        self._where = f"https://{host}:{port}/api/v1/nodes/{self._node}"
+        try:
+            self._read()
+        except HTTPError as error:
+            if error.code in (401, 403, 404):
+                raise NotHereError(f"permission to read the node {self._node} ({error})") from None
+        except OSError:
+            return  # it will be asked again
+
+    def close(self) -> None:
+        """Nothing stays open."""
+
+    def poll(self, now_s: float) -> Iterator[SignalSeen]:
+        node = json.loads(self._read())
+        if not isinstance(node, dict) or not isinstance(node.get("status"), dict):
+            raise ValueError(f"{self._where} is no node object")
+        taints = {f"{one['key']}:{one['effect']}" for one in (node.get("spec") or {}).get("taints") or ()}
+        if self._usual is None:
+            self._usual = taints
+        self._usual &= taints  # one that comes back is new
+        for taint in sorted(taints):
+            new = taint not in self._usual and not taint.partition(":")[0].endswith(PRESSURE)
+            yield self._signal("taint", "warn" if new else "info", taint, taint)
+        for one in node["status"].get("conditions") or ():
+            well = "True" if one["type"] == "Ready" else "False"
+            detail = f"{one['type']} {one['status']}: {one.get('reason', '')} {one.get('message', '')}"
+            yield self._signal("condition", "info" if one["status"] == well else "warn", one["type"], detail)
+
+    def _read(self) -> str:
+        if not self._where.startswith("https://"):
+            return fetched(self._where)
+        token = (self._account / "token").read_text().strip()  # renewed every hour
+        return fetched(
+            self._where, headers={"Authorization": f"Bearer {token}"}, authority=self._account / "ca.crt"
+        )
+
+    def _signal(self, kind: str, severity: str, device: Any, detail: str) -> SignalSeen:
+        return SignalSeen(
+            node=self._place.node,
+            source=self.name,
+            kind=kind,
+            severity=severity,
+            device=str(device)[:64],
+            detail="".join(letter if letter.isprintable() else " " for letter in detail)[:500],
+        )

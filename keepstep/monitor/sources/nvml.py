@@ -1,0 +1,302 @@
+"""NVIDIA's driver, asked through NVML: Xids as they happen, and every few seconds how each GPU is.
+
+What a number means stands in `nvml_readings`; this file knows when to ask, and what to do when a GPU does not answer.
+
+What NVML's numbers say about one GPU. What a device does not support is left out; limits are the device's own.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.core.devices import Card
+from keepstep.core.events import SignalSeen
+from keepstep.monitor.source import NotHereError, Place, Rises
+from keepstep.monitor.sources.kernel import severity_of_xid
+
+# kind, severity, value, limit, part of the GPU
+Reading = tuple[str, str, float | None, float | None, str]
+# What an exporter of the same numbers tells as well.
+KINDS: Mapping[str, str] = {
+    "row_remap_pending": "1: a row waits to be remapped at the next reset",
+    "row_remap_failed": "1: a row could not be remapped",
+    "clocks_thermal": "1: clocks are held down by heat",
+    "clocks_power": "1: clocks are held down by the power brake",
+    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warn: a new one",
+    "ecc_aggregate": "uncorrected memory errors of the device's life; warn: a new one",
+    "nvlink_errors": "NVLink recoveries and CRC errors of data; warn: a new one",
+    "pcie_replays": "PCIe replays; warn: 100 new ones between two readings",
+}
+COUNTERS = frozenset({"ecc_volatile", "ecc_aggregate", "nvlink_errors", "pcie_replays"})
+
+HEAT = 0x20 | 0x40  # software and hardware thermal slowdown
+POWER_BRAKE = 0x80
+REPLAYS = 100
+MAX_LINKS = 36
+LINK_COUNTERS = (1, 3)  # recoveries, CRC errors of data; replays and flow control come and go
+RECOVERY_FIELD = 230
+RECOVERY_NAMES = (
+    *("None", "GPU Reset", "Node Reboot", "Drain P2P", "Drain and Reset"),
+    *("Recover IMEX Domain", "Bus Reset", "System Reboot"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """One device: its number, what NVML knows it by, and its UUID where the driver tells it."""
+
+    index: int
+    handle: Any
+    uuid: str = ""
+
+
+def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
+    """Everything about one GPU. Raises NVMLError when it is lost."""
+
+    def asked(call: Callable[..., Any], *about: Any) -> Any:
+        """None: not supported by this device or this driver."""
+        try:
+            return call(*about)
+        except nvml.NVMLError as error:
+            if error.value == nvml.NVML_ERROR_GPU_IS_LOST:
+                raise
+            return None
+
+    handle = gpu.handle
+    yield from _temperatures(nvml, handle, asked)
+    if (rows := asked(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
+        yield _flag("row_remap_pending", rows[2], "warn")
+        yield _flag("row_remap_failed", rows[3], "critical")
+    status = nvml.c_nvmlEccSramErrorStatus_v1_t()
+    status.version = nvml.nvmlEccSramErrorStatus_v1
+    if asked(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
+        yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
+    if (reasons := asked(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
+        yield _flag("clocks_thermal", reasons & HEAT, "warn")
+        yield _flag("clocks_power", reasons & POWER_BRAKE, "warn")
+    for kind, which in (("ecc_volatile", 0), ("ecc_aggregate", 1)):
+        count = asked(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
+        if count is not None:
+            yield _counted(gpu, kind, count, rises)
+    if (errors := _link_errors(nvml, handle, asked)) is not None:
+        yield _counted(gpu, "nvlink_errors", errors, rises)
+    if (replays := asked(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
+        yield _counted(gpu, "pcie_replays", replays, rises, REPLAYS)
+    if (memory := asked(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
+        yield "memory_used", "info", round(memory.used / memory.total, 4), None, ""
+
+
+def recovery_action(nvml: Any, gpu: Gpu) -> str:
+    """What the driver wants done, in the words of its own Xid 154; "" where it does not say."""
+    try:
+        (value,) = nvml.nvmlDeviceGetFieldValues(gpu.handle, [RECOVERY_FIELD])
+    except nvml.NVMLError:
+        return ""
+    if value.nvmlReturn != nvml.NVML_SUCCESS:
+        return ""
+    action = int(value.value.uiVal)
+    name = RECOVERY_NAMES[action] if action < len(RECOVERY_NAMES) else "unknown"
+    return f"GPU recovery action changed to {action:#x} ({name})"
+
+
+def _temperatures(nvml: Any, handle: Any, asked: Callable[..., Any]) -> Iterator[Reading]:
+    value = asked(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
+    if value is None:  # an older driver
+        value = asked(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
+    if value is not None:
+        slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
+        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
+        if not limit:  # newer devices only say how far they are from it
+            margin = asked(nvml.nvmlDeviceGetMarginTemperature, handle)
+            limit = None if margin is None else value + margin
+        yield _warm(value, limit, "")
+    fields = asked(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
+    if fields is not None and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
+        most = nvml.NVML_TEMPERATURE_THRESHOLD_MEM_MAX
+        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
+        yield _warm(fields[0].value.uiVal, limit, "/memory")
+
+
+def _warm(value: float, limit: float | None, part: str) -> Reading:
+    hot = bool(limit) and value >= (limit or 0)
+    return "temperature", "warn" if hot else "info", float(value), float(limit) if limit else None, part
+
+
+def _link_errors(nvml: Any, handle: Any, asked: Callable[..., Any]) -> int | None:
+    """Of all links together; None without NVLink."""
+    total: int | None = None
+    for link in range(MAX_LINKS):
+        for counter in LINK_COUNTERS:
+            count = asked(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
+            if count is None:
+                break
+            total = (total or 0) + int(count)
+    return total
+
+
+def _flag(kind: str, value: int, severity: str) -> Reading:
+    return kind, severity if value else "info", 1.0 if value else 0.0, None, ""
+
+
+def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, loud: int = 1) -> Reading:
+    rose = rises.rose((gpu.index, kind), float(value))
+    return kind, "warn" if rose >= loud else "info", float(value), None, ""
+
+
+READ_S = 5.0
+MAX_EVENTS = 256  # at one poll
+XID, DOUBLE_BIT, RECOVERY_ACTION = 0x8, 0x2, 0x8000
+OF_RECOVERY = 154  # the Xid by which the driver names what it wants done
+
+
+class NvmlSource:
+    """Every GPU that the driver lists at the start; one that is missing later has vanished."""
+
+    name = "nvml"
+    needs = "NVIDIA's driver and the package nvidia-ml-py (`pip install nvidia-ml-py`)"
+    interval_s = 1.0
+    kinds: Mapping[str, str] = {
+        "xid": "NVIDIA's error codes; a double-bit error is 48, a recovery action 154",
+        "vanished": "a GPU that the driver listed and that it has lost",
+        "temperature": "°C of GPU and memory, by the device's own limits",
+        "ecc_sram_threshold": "1: the device's own limit of SRAM errors is passed",
+        **KINDS,
+        "memory_used": "share of the GPU's memory that is used; shown only",
+    }
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
+        self._nvml: Any = None
+        self._gpus: list[Gpu] = []
+        self._events: Any = None
+        self._rises = Rises()
+        self._due_s = 0.0
+
+    def start(self) -> None:
+        try:
+            import pynvml
+        except ImportError:
+            raise NotHereError("the package nvidia-ml-py") from None
+        try:
+            pynvml.nvmlInit()
+        except pynvml.NVMLError as error:
+            raise NotHereError(f"NVIDIA's driver ({error})") from None
+        self._nvml = pynvml
+        count = pynvml.nvmlDeviceGetCount()
+        if not count:
+            raise NotHereError("an NVIDIA GPU")
+        self._gpus = [self._gpu(index) for index in range(count)]
+        self._listen()
+
+    def poll(self, now_s: float) -> Iterator[SignalSeen]:
+        yield from self._happened()
+        if now_s < self._due_s:
+            return
+        self._due_s = now_s + READ_S
+        for gpu in self._gpus:
+            try:
+                for reading in readings(self._nvml, gpu, self._rises):
+                    yield self._signal(gpu, *reading)
+            except self._nvml.NVMLError as error:
+                if error.value != self._nvml.NVML_ERROR_GPU_IS_LOST:
+                    raise
+                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost it")
+
+    def close(self) -> None:
+        if self._nvml is None:
+            return
+        if self._events is not None:
+            self._nvml.nvmlEventSetFree(self._events)
+        self._nvml.nvmlShutdown()
+        self._nvml = self._events = None
+
+    def _gpu(self, index: int) -> Gpu:
+        handle = self._nvml.nvmlDeviceGetHandleByIndex(index)
+        try:
+            return Gpu(index, handle, self._nvml.nvmlDeviceGetUUID(handle))
+        except self._nvml.NVMLError:
+            return Gpu(index, handle)
+
+    # ---- events -----------------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        """Xids are told by the driver; a device without that facility, or a lost one, has the kernel's log."""
+        nvml = self._nvml
+        if self._events is not None:
+            nvml.nvmlEventSetFree(self._events)
+            self._events = None
+        try:
+            self._events = nvml.nvmlEventSetCreate()
+        except nvml.NVMLError:
+            return
+        for gpu in self._gpus:
+            try:
+                able = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
+                if wanted := able & (XID | DOUBLE_BIT | RECOVERY_ACTION):
+                    nvml.nvmlDeviceRegisterEvents(gpu.handle, wanted, self._events)
+            except nvml.NVMLError:
+                continue
+
+    def _happened(self) -> Iterator[SignalSeen]:
+        nvml = self._nvml
+        if self._events is None:
+            return
+        end_s = time.monotonic() + self.interval_s
+        without_lost = False
+        for _ in range(MAX_EVENTS):
+            try:
+                event = nvml.nvmlEventSetWait_v2(self._events, 0)
+            except nvml.NVMLError as error:
+                if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not without_lost:
+                    # The whole set answers so from now on: a new one, of those that are there, hears the others.
+                    # The lost GPU is told of by its readings.
+                    self._listen()
+                    without_lost = True
+                    continue
+                if error.value in (nvml.NVML_ERROR_TIMEOUT, nvml.NVML_ERROR_GPU_IS_LOST):
+                    return
+                raise
+            gpu = self._gpu_of(event.device)
+            if gpu is None:
+                continue
+            code = {DOUBLE_BIT: 48, RECOVERY_ACTION: OF_RECOVERY}.get(event.eventType, int(event.eventData))
+            detail = recovery_action(nvml, gpu) if code == OF_RECOVERY else ""
+            yield self._signal(gpu, "xid", severity_of_xid(code), code=code, detail=detail)
+            if time.monotonic() > end_s:
+                return
+
+    def _gpu_of(self, handle: Any) -> Gpu | None:
+        try:
+            index = self._nvml.nvmlDeviceGetIndex(handle)
+        except self._nvml.NVMLError:
+            return None
+        return next((gpu for gpu in self._gpus if gpu.index == index), None)
+
+    def _signal(
+        self,
+        gpu: Gpu,
+        kind: str,
+        severity: str,
+        value: float | None = None,
+        limit: float | None = None,
+        part: str = "",
+        *,
+        code: int | None = None,
+        detail: str = "",
+    ) -> SignalSeen:
+        signal = SignalSeen(
+            node=self._place.node,
+            source=self.name,
+            kind=kind,
+            severity=severity,
+            device=f"gpu{gpu.index}{part}",
+            value=value,
+            limit=limit,
+            code=code,
+            detail=detail,
+            counter=kind in COUNTERS,
+        )
+        return self._place.about(Card(index=gpu.index, uuid=gpu.uuid), signal)

@@ -1,0 +1,81 @@
+"""What Slurm thinks of this node: drained, failing or down, with the reason that somebody gave.
+
+Slurm's own command is asked. It hangs while its controller is down, so that it has a deadline.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator, Mapping
+
+from keepstep.core.events import SignalSeen
+from keepstep.monitor.source import NotHereError, Place
+
+COMMAND = "scontrol"
+TIMEOUT_S = 10.0
+TAKEN = frozenset({"DRAIN", "DRAINING", "DRAINED", "FAIL", "FAILING", "DOWN"})
+_STATE = re.compile(r"\bState=(\S+)")
+_REASON = re.compile(r"\bReason=(.*?)(?: \[[^\]]*\])?(?: \w+=.*)?$")
+
+
+class SlurmSource:
+    """`node`: its name in Slurm; "": the one that Slurm gave this process, else the host's."""
+
+    name = "slurm"
+    needs = "the command scontrol, and a Slurm that knows this node"
+    interval_s = 30.0
+    kinds: Mapping[str, str] = {"state": "the node's state; warn: drained, failing or down, with the reason"}
+
+    def __init__(self, place: Place, node: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
+        self._place = place
+        self._node = node or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
+        self._timeout_s = timeout_s
+
+    def start(self) -> None:
+        if shutil.which(COMMAND) is None:
+            raise NotHereError(f"the command {COMMAND}")
+        try:
+            self._ask()
+        except TimeoutError:
+            return  # Slurm's controller is away: it will be asked again
+        except OSError as error:
+            if "contact" not in str(error):
+                raise NotHereError(f"a Slurm that knows {self._node} ({error})") from None
+
+    def close(self) -> None:
+        """Nothing stays open."""
+
+    def poll(self, now_s: float) -> Iterator[SignalSeen]:
+        said = self._ask()
+        if (found := _STATE.search(said)) is None:
+            raise ValueError(f"{COMMAND} names no state of {self._node}")
+        # "IDLE+DRAIN", "DOWN*": a state, flags, and a mark for one that does not answer.
+        states = {word.rstrip("*~#!%$@^-") for word in found[1].split("+")}
+        reason = _REASON.search(said)
+        yield SignalSeen(
+            node=self._place.node,
+            source=self.name,
+            kind="state",
+            severity="warn" if states & TAKEN else "info",
+            device=self._node[:64],
+            detail=(found[1] + (f": {reason[1]}" if reason else ""))[:500],
+        )
+
+    def _ask(self) -> str:
+        """One line about the node. Raises TimeoutError, or OSError with what the command said."""
+        line = [COMMAND, "--oneliner", "show", "node", self._node]
+        try:
+            done = subprocess.run(
+                line, stdin=subprocess.DEVNULL, capture_output=True, timeout=self._timeout_s, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise TimeoutError(f"{COMMAND} did not answer within {self._timeout_s:g} s") from None
+        out = done.stdout.decode("utf-8", "replace").strip()
+        if done.returncode:
+            words = (done.stderr.decode("utf-8", "replace").strip() or out).splitlines()
+            raise OSError(words[-1][:200] if words else f"{COMMAND} failed with {done.returncode}")
+        return "".join(letter if letter.isprintable() else " " for letter in out)

@@ -1,0 +1,95 @@
+"""A directory into which a site's own checks drop reports: one JSON object a file, taken and removed.
+
+A file becomes visible by a rename (its name then ends in .json); `keepstep health report --dir` does it so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import stat
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from keepstep.core.devices import Card
+from keepstep.core.events import SignalSeen
+from keepstep.core.policy.health_report import reported
+from keepstep.monitor.gpus import cards
+from keepstep.monitor.source import NotHereError, Place
+
+MAX_FILE_BYTES = 64 << 10
+MAX_FILES = 256  # at one poll
+
+
+class DroppedReports:
+    """The directory is made when it is missing, for its owner only: who may report is the owner's choice."""
+
+    name = "report"
+    needs = "a directory that the agent may write to"
+    kinds: Mapping[str, str] = {
+        "*": "whatever a site's own check is called",
+        "unreadable": "a file in the directory that is no report; shown only",
+    }
+    interval_s = 1.0
+
+    def __init__(self, place: Place, folder: Path) -> None:
+        self._place = place
+        self._folder = folder
+        self._cards: dict[int, Card] = {}
+
+    def start(self) -> None:
+        try:
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            os.listdir(self._folder)
+        except OSError as error:
+            raise NotHereError(f"a directory: {self._folder}: {error.strerror}") from None
+        self._cards = {card.index: card for card in cards()}
+
+    def close(self) -> None:
+        """Nothing stays open."""
+
+    def poll(self, now_s: float) -> Iterator[SignalSeen]:
+        with os.scandir(self._folder) as entries:
+            whole = (e.path for e in entries if e.name.endswith(".json") and not e.name.startswith("."))
+            paths = sorted(islice(whole, MAX_FILES))
+        for path in paths:
+            try:
+                signal = reported(_taken(path), node=self._place.node)
+                if signal.slot is not None:
+                    card = self._cards.get(signal.slot, Card(index=signal.slot))
+                    signal = self._place.about(card, signal)
+                yield signal
+            except (ValueError, RecursionError) as error:
+                name = os.path.basename(path)[:64].encode("ascii", "replace").decode()
+                yield SignalSeen(
+                    node=self._place.node,
+                    source=self.name,
+                    kind="unreadable",
+                    severity="info",
+                    device=name,
+                    detail=f"{name}: {error}"[:500],
+                )
+
+
+def _taken(path: str) -> Any:
+    """The file's JSON; it is gone afterwards, whatever was in it. Raises ValueError."""
+    try:
+        # Neither a link to somebody else's file nor a pipe that never ends.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise ValueError("not a plain file")
+            data = os.read(descriptor, MAX_FILE_BYTES + 1)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise ValueError(f"cannot be read: {error.strerror}") from None
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+    if len(data) > MAX_FILE_BYTES:
+        raise ValueError(f"larger than {MAX_FILE_BYTES} bytes")
+    return json.loads(data)

@@ -1,0 +1,199 @@
+"""Planned moves in the virtual cluster: who asks for them, sources that lend, targets that follow their source.
+
+It plays what the trainer's `lending` and `shadow` do: the same moments and the same ways to fail, without the bytes.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from keepstep.core.actions import Lend, Prepare
+from keepstep.core.events import DrainRequested, Event, LendReady, MoveReady, MoveRequested, UndrainRequested
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import CopyStarted, Interrupted, PlanDue, StateAdopted
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim.invariants import Content
+
+if TYPE_CHECKING:
+    from keepstep.sim.cluster import Cluster
+    from keepstep.sim.virtual_worker import VirtualWorker
+
+STANDS_STILL = (WorkerPhase.RUN, WorkerPhase.GATE)  # parameters and optimizer state
+COPIES_UNTIL_TOO_LARGE = 2
+FIRST_LOOK_S, LAST_LOOK_S = 0.02, 5.0
+
+
+def ask_for_moves(cluster: Cluster) -> None:
+    """As many as the story has, at moments of their own generator. A drained node is given back after a while."""
+    rng = Random(cluster.story.seed ^ 0x30FE)
+
+    def ask(event: Event) -> None:
+        if cluster.controller is not None:
+            cluster.hear(event)
+        if cluster.controller is None and isinstance(event, UndrainRequested):
+            cluster.agenda.after(1.0, partial(ask, event))  # nobody has answered
+
+    for _ in range(cluster.story.moves):
+        at_s = rng.uniform(0.5, 4.0)
+        if rng.random() < 0.7:
+            wish: Event = MoveRequested(rank=rng.randrange(cluster.story.world_size), reason="a story")
+        else:
+            node = rng.choice(list(cluster.nodes))
+            wish = DrainRequested(node=node, reason="a story")
+            cluster.agenda.after(at_s + rng.uniform(0.1, 5.0), partial(ask, UndrainRequested(node=node)))
+        cluster.agenda.after(at_s, partial(ask, wish))
+
+
+def take_order(action: Lend | Prepare, worker: VirtualWorker) -> None:
+    """What the controller tells the source, and then the target."""
+    if isinstance(action, Lend):
+        worker.lending.begin(action)
+    else:
+        worker.following.begin(action)
+
+
+class Lending:
+    """A rank's player as the source of a move."""
+
+    def __init__(self, worker: VirtualWorker) -> None:
+        self._worker = worker
+        self.target: int | None = None
+        self._held: int | None = None  # the step whose state the target says to hold
+        self._forced = False
+
+    def begin(self, action: Lend) -> None:
+        if self._worker.machine.generation is not None:
+            if action.target != self.target:
+                self.target, self._held, self._forced = action.target, None, False
+            ready = LendReady(worker=self._worker.number, target=action.target, address="here")
+            self._worker.cluster.report(self._worker, ready)
+
+    def end(self, entered: Generation) -> None:
+        """Another generation than the planned one that it lends for: nothing is lent any more."""
+        if not (entered.planned and self._worker.number in entered.donors):
+            self.target, self._held, self._forced = None, None, False
+
+    def note(self, held: int | None) -> None:
+        self._held, self._forced = held, held is None
+
+    def tell_due(self) -> None:
+        """Before the gate: the switch is due with this step when all targets hold its state."""
+        machine, room = self._worker.machine, self._worker.room
+        plan, step = machine.planned, machine.step_count
+        if plan is None or room is None or self._worker.number not in plan.donors or self.target is None:
+            return
+        if self._forced:
+            self._worker.take(PlanDue(number=plan.number, step=None))
+        elif self._held == step:
+            holding = room.holding.setdefault((plan.number, step), set())
+            holding.add(self._worker.number)
+            if holding >= plan.donors.keys():
+                self._worker.take(PlanDue(number=plan.number, step=step))
+
+    def after_gate(self, passed: int) -> None:
+        """All switch at this step's end: the target is given the gradients."""
+        plan = self._worker.machine.planned
+        if plan is None or passed != plan.number or self._worker.number not in plan.donors:
+            return
+        target = self._worker.cluster.workers.get(self.target if self.target is not None else -1)
+        if target is not None and target.machine.generation is None:
+            target.following.hear_switch(self._worker, plan)
+
+
+class Following:
+    """A parked worker that is built as a rank and follows its player until the switch."""
+
+    def __init__(self, worker: VirtualWorker) -> None:
+        self._worker = worker
+        self.rank: int | None = None
+        self._turn = 0  # grows with each order to prepare: what an older one began is void
+        self._source: VirtualWorker | None = None
+        self._plan: Generation | None = None
+        self._held: int | None = None
+        self._copied: Content = ()  # counts for nothing until it is adopted
+        self._failed_copies = 0
+        self._told = False
+
+    def begin(self, action: Prepare) -> None:
+        worker = self._worker
+        if worker.machine.phase is not WorkerPhase.PARKED:
+            return
+        self._turn += 1
+        self.rank, self._source = action.rank, worker.cluster.workers[action.source]
+        self._held, self._failed_copies, self._told = None, 0, False
+        worker.machine.shard = worker.cluster.story.shards[action.rank]
+        self._soon(worker.cluster.delay(0.3), self._look, FIRST_LOOK_S)
+
+    def hear_plan(self, plan: Generation) -> None:
+        """Only a copy that begins now counts: the source waits a moment for it."""
+        if self._plan is None or self._plan.number < plan.number:
+            self._plan, self._held, self._failed_copies = plan, None, 0
+            self._soon(0.0, self._look, FIRST_LOOK_S)
+
+    def _soon(self, delay_s: float, errand: object, *arguments: object) -> None:
+        turn = self._turn
+
+        def run() -> None:
+            if self._turn == turn and self._worker.machine.phase is WorkerPhase.PARKED:
+                errand(*arguments)  # type: ignore[operator]
+
+        self._worker.cluster.later(self._worker, delay_s, run)
+
+    def _look(self, pause_s: float) -> None:
+        """Whether the source offers the state of a step that is not held yet."""
+        source = self._source
+        if source is None or not source.alive or (self._told and self._plan is None):
+            return
+        lends = source.lending.target == self._worker.number and not source.stopped
+        step = source.machine.step_count
+        if not lends or source.machine.phase not in STANDS_STILL or self._held == step:
+            self._soon(pause_s, self._look, min(2 * pause_s, LAST_LOOK_S))
+            return
+        self._worker.content, self._held = None, None
+        self._worker.take(CopyStarted())
+        lasts_s = self._worker.cluster.delay(0.06)
+        self._soon(lasts_s, self._end_copy, source, source.content, step)
+
+    def _end_copy(self, source: VirtualWorker, content: Content, step: int) -> None:
+        whole = source.alive and source.machine.phase in STANDS_STILL and source.content == content
+        if whole:
+            self._held, self._failed_copies = step, 0
+            self._copied = content
+        else:
+            self._failed_copies += 1
+        if whole or self._failed_copies >= COPIES_UNTIL_TOO_LARGE:
+            self._say_held(source)
+        if not self._told or self._plan is not None:
+            self._soon(FIRST_LOOK_S, self._look, FIRST_LOOK_S)
+
+    def _say_held(self, source: VirtualWorker) -> None:
+        if self._plan is not None:
+            source.lending.note(self._held)
+        elif not self._told:
+            assert self.rank is not None
+            self._told = True
+            fits = self._held is not None
+            self._worker.cluster.report(
+                self._worker, MoveReady(worker=self._worker.number, rank=self.rank, fits=fits)
+            )
+
+    def hear_switch(self, source: VirtualWorker, plan: Generation) -> None:
+        """The source's update begins: apply the same gradients, if this step's state is here."""
+        held, gradients = self._held, source.gradients
+        self._turn += 1
+        if held is None or held != source.machine.step_count or gradients is None:
+            self._soon(0.0, self._worker.take, Interrupted(generation=plan))
+            return
+        self._soon(self._worker.cluster.delay(0.05), self._adopt, source, gradients, plan)
+
+    def _adopt(self, source: VirtualWorker, gradients: tuple[int, Content], plan: Generation) -> None:
+        worker, (number, base) = self._worker, gradients
+        if source.alive:  # else nobody proves what came of the update
+            worker.cluster.invariants.update_applied(worker, self._copied, base)
+            worker.content, worker.shard = (*self._copied, number), source.shard
+            lineage = worker.cluster.invariants.lineage_of(worker.content)
+            worker.cluster.tell(f"w{worker.number} has made the update of w{source.number} itself")
+            worker.take(StateAdopted(step=len(worker.content), lineage=lineage))
+        worker.take(Interrupted(generation=plan))

@@ -1,0 +1,1 @@
+"""`keepstep cost`: closed-form and simulated cost of failures."""

@@ -1,0 +1,231 @@
+"""What a buyer asks: what does it cost a year, how many spares are worth it, what matters most, what speaks against it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.inputs import YEAR_H, Inputs
+from keepstep.tools.cost.simulation import World, simulate
+from keepstep.tools.cost.strategies import Strategy, migration, strategies
+
+MOST_SPARES = 1_000
+QUOTED = (0.5, 0.3)  # the shares of theoretical performance that vendors quote for clusters
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """One strategy. Waste, idle spares and money are those of a year; `job_h`: how long the job takes, if asked."""
+
+    strategy: Strategy
+    goodput: float
+    simulated: float
+    wasted_gpu_h: float
+    idle_gpu_h: float
+    money: float
+    job_h: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Spares:
+    """The number of spares of one kind that costs least, what that comes to in a year, and the idle part of it."""
+
+    unit_gpus: int
+    count: int
+    money: float
+    idle_money: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Influence:
+    """A year's money when one input is halved and doubled, all others kept: the user's own way, and live migration."""
+
+    name: str
+    today: tuple[float, float]
+    migrating: tuple[float, float]
+
+    @property
+    def swing(self) -> float:
+        return max(abs(high - low) for low, high in (self.today, self.migrating))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Analysis:
+    """Everything that `keepstep cost` prints."""
+
+    inputs: Inputs
+    world: World
+    rows: tuple[Row, ...]
+    spares: tuple[Spares, ...]
+    influences: tuple[Influence, ...]
+    quoted: dict[float, float]  # share of time that trains -> the mean time to failure that brings it there
+
+    def row(self, key: str) -> Row | None:
+        return next((row for row in self.rows if row.strategy.key == key), None)
+
+
+def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: World | None = None) -> Analysis:
+    """Both engines over all strategies, and what follows from them."""
+    rows = []
+    for strategy in strategies(inputs):
+        share = goodput(strategy, inputs)
+        rows.append(
+            Row(
+                strategy=strategy,
+                goodput=share,
+                simulated=simulate(strategy, inputs, failures=failures, seed=seed, world=world).goodput,
+                wasted_gpu_h=(1 - share) * inputs.gpus * YEAR_H,
+                idle_gpu_h=strategy.idle_gpus * YEAR_H,
+                money=yearly(strategy, inputs),
+                job_h=inputs.job_h / share if inputs.job_h is not None and share > 0 else None,
+            )
+        )
+    units = sorted({inputs.node_gpus, 1}, reverse=True)
+    return Analysis(
+        inputs=inputs,
+        world=world or World(),
+        rows=tuple(rows),
+        spares=tuple(best_spares(inputs, unit) for unit in units),
+        influences=tuple(influences(inputs)),
+        quoted={share: mttf_for(share, inputs) for share in QUOTED},
+    )
+
+
+def yearly(strategy: Strategy, inputs: Inputs) -> float:
+    """A year's money for GPUs that bring no new steps: those of the job, and idle spares."""
+    return ((1 - goodput(strategy, inputs)) * inputs.gpus + strategy.idle_gpus) * YEAR_H * inputs.gpu_hour
+
+
+def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
+    """The cheapest number, of all that can make a difference (nothing says that the cost falls and rises only once)."""
+    away = inputs.resolved * inputs.lead_time_h / inputs.mttf_h  # on average, if spares never ran out
+    most = min(MOST_SPARES, math.ceil(away + 6 * math.sqrt(away) + 3))
+    costs = [yearly(migration(inputs, count, unit_gpus), inputs) for count in range(most + 1)]
+    count = costs.index(min(costs))
+    idle = count * unit_gpus * YEAR_H * inputs.gpu_hour
+    return Spares(unit_gpus=unit_gpus, count=count, money=costs[count], idle_money=idle)
+
+
+def influences(inputs: Inputs) -> list[Influence]:
+    """Which input matters most, first. Price and number of GPUs scale everything alike and are left out."""
+    changes: dict[str, Callable[[float], Inputs]] = {
+        "mean time to failure": lambda f: replace(inputs, mttf_h=inputs.mttf_h * f),
+        "checkpoint interval": lambda f: replace(inputs, interval_h=inputs.interval_h * f),
+        "checkpoint's write time": lambda f: replace(inputs, write_h=inputs.write_h * f),
+        "detection and restart": lambda f: replace(
+            inputs, detect_h=inputs.detect_h * f, restart_h=inputs.restart_h * f
+        ),
+        "failures not resolved": lambda f: replace(inputs, resolved=max(0.0, 1 - (1 - inputs.resolved) * f)),
+        "recovery time": lambda f: replace(inputs, recovery_h=inputs.recovery_h * f),
+        "replacement lead time": lambda f: replace(inputs, lead_time_h=inputs.lead_time_h * f),
+        "overhead of each step": lambda f: replace(inputs, overhead=inputs.overhead * f),
+    }
+    found = []
+    for name, change in changes.items():
+        half, double = change(0.5), change(2.0)
+        found.append(
+            Influence(
+                name=name,
+                today=(yearly(strategies(half)[0], half), yearly(strategies(double)[0], double)),
+                migrating=(yearly(migration(half), half), yearly(migration(double), double)),
+            )
+        )
+    return sorted(found, key=lambda influence: -influence.swing)
+
+
+def mttf_for(share: float, inputs: Inputs) -> float:
+    """The mean time to failure, in hours, at which the user's own way trains only that share of the time; 0 if none does."""
+    low, high = 1e-4, 1e7
+    for _ in range(100):
+        middle = (low * high) ** 0.5
+        changed = replace(inputs, mttf_h=middle)
+        low, high = (middle, high) if goodput(strategies(changed)[0], changed) < share else (low, middle)
+    return high if high < 1e6 else float("inf")
+
+
+def body(analysis: Analysis) -> dict[str, Any]:
+    """The analysis as JSON takes it: hours, GPU-hours and money of a year."""
+    inputs = analysis.inputs
+    return {
+        "inputs": {name: getattr(inputs, name) for name in inputs.__slots__},
+        "strategies": [
+            {
+                "key": row.strategy.key,
+                "name": row.strategy.name,
+                "interval_h": row.strategy.interval_h if row.strategy.groups == 0 else None,
+                "goodput": row.goodput,
+                "goodput_simulated": row.simulated,
+                "wasted_gpu_hours": row.wasted_gpu_h,
+                "idle_spare_gpu_hours": row.idle_gpu_h,
+                "money": row.money,
+                "job_hours": row.job_h,
+            }
+            for row in analysis.rows
+        ],
+        "best_spares": [
+            {"unit_gpus": s.unit_gpus, "count": s.count, "money": s.money, "idle_money": s.idle_money}
+            for s in analysis.spares
+        ],
+        "sensitivity": [
+            {"input": i.name, "today": list(i.today), "migrating": list(i.migrating)}
+            for i in analysis.influences
+        ],
+        "mttf_hours_for_goodput": {
+            str(share): mttf if mttf < float("inf") else None for share, mttf in analysis.quoted.items()
+        },
+        "against": against(analysis),
+    }
+
+
+def against(analysis: Analysis) -> list[str]:
+    """What speaks against buying live migration, in sentences with the figures of this cluster."""
+    inputs = analysis.inputs
+    today, moving = analysis.row("checkpoint"), analysis.row("migration")
+    assert today is not None and moving is not None
+    said = []
+    tuned = analysis.row("daly")
+    if tuned is not None and tuned.money < today.money:
+        extra = tuned.money - moving.money
+        more = f"saves {money(extra)} more" if extra >= 0 else f"costs {money(-extra)} more than that"
+        said.append(
+            f"A well-tuned checkpoint interval alone ({hours(tuned.strategy.interval_h)}) reaches {tuned.goodput:.1%} and saves "
+            f"{money(today.money - tuned.money)} a year, with nothing to buy; live migration {more}."
+        )
+    cheapest = min(analysis.rows, key=lambda row: row.money)
+    if cheapest is not moving:
+        note = ", though with smaller batches while a group is away" if cheapest.strategy.groups else ""
+        said.append(f"With these inputs {cheapest.strategy.name} costs least: {money(cheapest.money)}{note}.")
+    spares = max(1, moving.strategy.spares)
+    year = YEAR_H * inputs.gpu_hour
+    said.append(
+        f"Spares stand idle: {spares} cost{'s' if spares == 1 else ''} {money(spares * inputs.node_gpus * year)} a year as whole nodes, "
+        f"{money(spares * year)} as single ranks; but a node that is lost needs {inputs.node_gpus} of those at once."
+    )
+    said.append(
+        f"That {inputs.resolved:.0%} of failures are resolved, each in {hours(inputs.recovery_h)}, is an assumption: put in what you "
+        "measured (`keepstep simulate` plays your own failures)."
+    )
+    return said
+
+
+def money(amount: float) -> str:
+    """$6.53M, $307k, $12."""
+    return f"${count(amount)}"
+
+
+def count(amount: float) -> str:
+    """6.53M, 307k, 12."""
+    if amount >= 999_500:
+        return f"{amount / 1e6:,.{0 if amount >= 99.95e6 else 2}f}M"
+    return f"{amount / 1e3:,.0f}k" if amount >= 1000 else f"{amount:,.0f}"
+
+
+def hours(time_h: float) -> str:
+    """A time for people: 3 h, 41 min, 30 s."""
+    for unit, length_h in (("d", 24.0), ("h", 1.0), ("min", 1 / 60)):
+        if time_h >= (2 * length_h if unit == "d" else length_h):
+            return f"{time_h / length_h:.3g} {unit}"
+    return f"{time_h * 3600:.3g} s"

@@ -1,0 +1,50 @@
+"""The analysis as one HTML page that needs nothing else: no script, no font, no picture from elsewhere."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Iterable, Sequence
+from html import escape
+
+from keepstep.tools.cost.analysis import Analysis
+from keepstep.tools.cost.tables import Table, given, tables, words
+
+_STYLE = """
+body { font: 15px/1.5 system-ui, sans-serif; color: #222; max-width: 62rem; margin: 2rem auto; padding: 0 1rem }
+h1 { font-size: 1.5rem } h2 { font-size: 1.1rem; margin-top: 2rem }
+table { border-collapse: collapse; width: 100% }
+th, td { text-align: right; padding: .3rem .6rem; border-bottom: 1px solid #ddd; font-variant-numeric: tabular-nums }
+th:first-child, td:first-child { text-align: left }
+img { width: 100% } p { margin: .3rem 0 }
+"""
+
+
+def page(analysis: Analysis, picture: bytes) -> str:
+    """The page's text; `picture` is the chart's PNG."""
+    parts = [
+        "<!doctype html>",
+        '<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">',
+        f"<title>What failures cost</title><style>{_STYLE}</style></head><body>",
+        "<h1>What failures cost</h1>",
+        *(f"<p>{escape(sentence)}</p>" for sentence in given(analysis)),
+        f'<img alt="Cost of each strategy" src="data:image/png;base64,{b64encode(picture).decode("ascii")}">',
+    ]
+    for table in tables(analysis):
+        parts += [f"<h2>{escape(table.title)}</h2>", _table(table)]
+    for title, sentences in words(analysis):
+        parts += [f"<h2>{escape(title)}</h2>", _list(sentences)]
+    parts.append("</body></html>")
+    return "\n".join(parts) + "\n"
+
+
+def _table(table: Table) -> str:
+    head = "".join(f"<th>{escape(name)}</th>" for name in table.columns)
+    return f"<table><tr>{head}</tr>{''.join(map(_row, table.rows))}</table>"
+
+
+def _row(cells: Sequence[str]) -> str:
+    return f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}</tr>"
+
+
+def _list(sentences: Iterable[str]) -> str:
+    return f"<ul>{''.join(f'<li>{escape(sentence)}</li>' for sentence in sentences)}</ul>"

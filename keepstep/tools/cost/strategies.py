@@ -1,0 +1,108 @@
+"""The ways to live with failures that are compared, each as the few numbers in which it differs from the others."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from keepstep.tools.cost.formulas import daly_interval, erlang_b, young_interval
+from keepstep.tools.cost.inputs import Inputs
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Strategy:
+    """Training that stands still and goes back at a failure, unless the failure is resolved in place.
+
+    Times in hours. `resolved`: share of failures resolved in place while one of `spares` is there, each of which then stands
+    `recovery_h` and loses nothing. `groups` above 0: replica groups are dropped instead, see `Inputs`.
+    """
+
+    key: str
+    name: str
+    interval_h: float = math.inf
+    write_h: float = 0.0
+    restart_h: float = 0.0
+    overhead: float = 0.0
+    resolved: float = 0.0
+    recovery_h: float = 0.0
+    spares: int = 0
+    spare_gpus: int = 0
+    groups: int = 0
+
+    @property
+    def idle_gpus(self) -> int:
+        return self.spares * self.spare_gpus
+
+
+def strategies(inputs: Inputs) -> list[Strategy]:
+    """All that are compared, the user's own way first."""
+    young = young_interval(inputs.write_h, inputs.mttf_h)
+    daly = daly_interval(inputs.write_h, inputs.mttf_h)
+    rows = [checkpoints(inputs, "checkpoint", "checkpoints, as yours", inputs.interval_h)]
+    if inputs.write_h > 0:  # what costs nothing has no best interval
+        rows.append(checkpoints(inputs, "young", "checkpoints, Young's", young))
+        rows.append(checkpoints(inputs, "daly", "checkpoints, Daly's", daly))
+    rows.append(
+        Strategy(
+            key="memory",
+            name="in-memory checkpoints",
+            interval_h=inputs.memory_interval_h,
+            write_h=inputs.memory_write_h,
+            restart_h=inputs.down_h,
+        )
+    )
+    if inputs.groups > 1:
+        rows.append(
+            Strategy(
+                key="drop",
+                name="replica dropping",
+                restart_h=inputs.down_h,
+                recovery_h=inputs.drop_h,
+                overhead=inputs.drop_overhead,
+                groups=inputs.groups,
+            )
+        )
+    rows.append(migration(inputs))
+    return rows
+
+
+def checkpoints(inputs: Inputs, key: str, name: str, interval_h: float) -> Strategy:
+    return Strategy(
+        key=key, name=name, interval_h=interval_h, write_h=inputs.write_h, restart_h=inputs.down_h
+    )
+
+
+def migration(inputs: Inputs, spares: int | None = None, spare_gpus: int | None = None) -> Strategy:
+    """Live migration; what it does not resolve falls back to checkpoints, at the interval that is best for those."""
+    spares = inputs.spares if spares is None else spares
+    unit = inputs.spare_gpus if spare_gpus is None else spare_gpus
+    left = 1 - in_place(inputs, spares, inputs.resolved, inputs.down_h)
+    interval_h = inputs.interval_h
+    if inputs.write_h > 0:
+        rare_h = inputs.mttf_h / max(left, 1e-6)
+        interval_h = daly_interval(inputs.write_h, rare_h)
+    return Strategy(
+        key="migration",
+        name=f"live migration, {spares} spare{'' if spares == 1 else 's'}",
+        interval_h=interval_h,
+        write_h=inputs.write_h,
+        restart_h=inputs.down_h,
+        overhead=inputs.overhead,
+        resolved=inputs.resolved,
+        recovery_h=inputs.recovery_h,
+        spares=spares,
+        spare_gpus=unit,
+    )
+
+
+def in_place(inputs: Inputs, spares: int, resolved: float, restart_h: float) -> float:
+    """The share of failures in training that is resolved in place: a kind that can be, and a spare that is there.
+
+    A job that restarts uses up no spares, and it restarts more often while there is none.
+    """
+    mttf_h = inputs.mttf_h
+    down = math.expm1(min(50.0, restart_h / mttf_h))  # a restart over mttf_h, those that fail included
+    trains, trains_without = 1 / (1 + (1 - resolved) * down), 1 / (1 + down)
+    without = erlang_b(spares, resolved * inputs.lead_time_h / mttf_h * trains)
+    blocked = without * trains_without / (without * trains_without + (1 - without) * trains)
+    return resolved * (1 - blocked)

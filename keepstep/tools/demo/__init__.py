@@ -1,0 +1,1 @@
+"""`keepstep demo`: kill a rank of a training job and compare the result with a baseline."""

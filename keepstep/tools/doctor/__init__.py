@@ -1,0 +1,1 @@
+"""`keepstep doctor`: check a host, its GPUs and its cluster."""

@@ -1,0 +1,1 @@
+"""`keepstep guarantee`: verify ledgers and render the report."""

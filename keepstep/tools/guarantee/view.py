@@ -1,0 +1,262 @@
+"""The guarantee's report for people: the same sections as Markdown and as one HTML page that needs nothing else."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.client.incident_view import span
+from keepstep.core.replicas.formatting import counted
+
+RULES = "docs/guarantee.md"
+_STYLE = """
+body { font: 15px/1.5 system-ui, sans-serif; color: #222; margin: 2rem auto; max-width: 76rem; padding: 0 1rem }
+table { border-collapse: collapse; margin: 1rem 0 } th, td { text-align: left; vertical-align: top; padding: .3rem .8rem .3rem 0 }
+th { border-bottom: 2px solid #444; white-space: nowrap } td { border-bottom: 1px solid #ddd; overflow-wrap: anywhere }
+td:first-child { white-space: nowrap }
+.verdict { font-size: 1.25rem } @media (prefers-color-scheme: dark) { body { background: #181818; color: #ddd } td { border-color: #444 } }
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Section:
+    """A heading, sentences, and a table."""
+
+    title: str
+    text: Sequence[str] = ()
+    head: Sequence[str] = ()
+    rows: Sequence[Sequence[str]] = ()
+
+
+def as_text(report: Mapping[str, Any]) -> str:
+    """Markdown."""
+    lines = [f"# {_title(report)}", "", f"**{_verdict(report)}**"]
+    for section in _sections(report):
+        lines += ["", f"## {section.title}"]
+        for sentence in section.text:
+            lines += ["", sentence]
+        if section.rows:
+            lines += ["", _row(section.head), _row(["---"] * len(section.head)), *map(_row, section.rows)]
+    return "\n".join(lines)
+
+
+def _row(cells: Sequence[str]) -> str:
+    return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
+
+
+def as_page(report: Mapping[str, Any]) -> str:
+    """One HTML page without any script, picture or address."""
+    say = html.escape
+    parts = [f"<h1>{say(_title(report))}</h1>", f'<p class="verdict">{say(_verdict(report))}</p>']
+    for section in _sections(report):
+        parts += [f"<h2>{say(section.title)}</h2>", *(f"<p>{say(sentence)}</p>" for sentence in section.text)]
+        if section.rows:
+            head = "".join(f"<th>{say(cell)}</th>" for cell in section.head)
+            rows = ("".join(f"<td>{say(cell)}</td>" for cell in row) for row in section.rows)
+            body = "".join(f"<tr>{row}</tr>" for row in rows)
+            parts.append(f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>")
+    return (
+        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{say(_title(report))}</title>'
+        f"<style>{_STYLE}</style></head><body>{''.join(parts)}</body></html>"
+    )
+
+
+# ---- what is said ---------------------------------------------------------------------------------
+
+
+def percent(value: float | None) -> str:
+    """Rounded down, so that 89.99% never reads as 90%."""
+    return "none to count" if value is None else f"{int(value * 10_000 + 1e-6) / 100:g}%"
+
+
+def _title(report: Mapping[str, Any]) -> str:
+    return f"The guarantee from {report['from'][:10]} to {report['to'][:10]}"
+
+
+def _verdict(report: Mapping[str, Any]) -> str:
+    """Of the contract years alone: what lies outside them is in the tables."""
+    years, terms = report["years"], report["terms"]
+    if not years:
+        return f"No contract year has begun by {report['to'][:10]}: the first one begins on {terms['start']}."
+    failures = sum(year["supported_failures"] for year in years)
+    if not failures:
+        return "No failure that had to be resolved."
+    resolved = sum(year["resolved_supported"] for year in years)
+    return (
+        f"{percent(resolved / failures)}: {resolved} of {counted(failures, 'failure')} cost no progress "
+        f"(target {percent(terms['target'])}, {_met(years)})."
+    )
+
+
+def _met(years: Sequence[Mapping[str, Any]]) -> str:
+    """Whether the target was met. Credit is due for a year that is over."""
+    missed = [year["over"] for year in years if not year["met"]]
+    if any(missed):
+        return f"missed in {counted(sum(missed), 'contract year')}: credit is due"
+    if missed:
+        return "missed so far in the year under way"
+    if len(years) > 1:
+        return "met in every contract year"
+    return "met" if years[0]["over"] else "met so far"
+
+
+def _sections(report: Mapping[str, Any]) -> list[Section]:
+    return [
+        _rates(report["total"]),
+        _years(report),
+        _price(report),
+        Section(
+            title="Causes and outcomes",
+            head=("cause", "failures", "outcome", "failures"),
+            rows=_side_by_side(report["causes"], report["outcomes"]),
+        ),
+        _failures(report["incidents"]),
+        Section(
+            title="Ledgers",
+            text=["Check each yourself: python3 verify_ledger.py LEDGER HEAD needs nothing of Keepstep."],
+            head=("", "job", "from", "to", "entries", "head", "file"),
+            rows=[
+                [
+                    str(place + 1),
+                    one["job"],
+                    one["from"],
+                    one["to"] if one["ended"] else f"{one['to']}, no end yet",
+                    str(one["entries"]),
+                    one["head"],
+                    one["path"],
+                ]
+                for place, one in enumerate(report["ledgers"])
+            ],
+        ),
+    ]
+
+
+def _rates(total: Mapping[str, Any]) -> Section:
+    names = (
+        ("all failures", "failures", "resolved", "rate_of_all"),
+        ("those of supported kinds", "supported_failures", "resolved_supported", "rate_of_supported"),
+    )
+    text = [
+        f"Resolved: no finished step lost or computed again, no rollback; the step that was under way may be begun again. The rules: {RULES}."
+    ]
+    if total["moved_ahead"]:
+        moved = f"{total['moved_ahead']} of them were moved away on a warning, before anything had failed"
+        text.append(f"{moved}; without these the rate is {percent(total['rate_without_moved_ahead'])}.")
+    return Section(
+        title="Failures",
+        text=text,
+        head=("", "failures", "resolved without lost progress", "rate"),
+        rows=[
+            [name, str(total[count]), str(total[good]), percent(total[rate])]
+            for name, count, good, rate in names
+        ],
+    )
+
+
+def _years(report: Mapping[str, Any]) -> Section:
+    rows = []
+    for year in report["years"]:
+        verdict = "met" if year["met"] else "missed"
+        due = f"{percent(year['credit'])} of the next renewal or expansion" if year["credit"] else "none"
+        if not year["over"]:
+            verdict += " so far"
+            due = f"{due} would be due" if year["credit"] else "the year is under way"
+        rows.append(
+            [
+                f"from {year['from']}, before {year['before']}",
+                f"{year['resolved_supported']} of {year['supported_failures']}",
+                percent(year["rate_of_supported"]),
+                percent(year["rate_of_all"]),
+                percent(report["terms"]["target"]),
+                verdict,
+                due,
+            ]
+        )
+    head = ("contract year", "resolved", "rate of supported kinds", "rate of all", "target", "", "credit due")
+    text = ["Each year is judged whole. What failed before the first one is in none of them."]
+    return Section(title="Contract years", text=text, head=head, rows=rows)
+
+
+def _price(report: Mapping[str, Any]) -> Section:
+    most = " at most" if report["at_most"] else ""
+    unheard = sum(one["counted"] and _uncounted(one) for one in report["incidents"])
+    rest = f", and all of {counted(unheard, 'job')} whose ledger just stops" if unheard else ""
+    gpu_time = report["gpu_time"]
+    rows = [
+        ["steps lost", f"{report['steps_lost']}{most}{rest}"],
+        ["steps begun again", str(report["steps_recomputed"])],
+        [
+            "time in which no rank trained",
+            f"{report['stalled_s']:.1f} s of {span(report['jobs']['hours'] * 3600)}",
+        ],
+        ["GPU-hours wasted", f"{report['wasted_gpu_s'] / 3600:.2f}{most}"],
+        ["nodes online", percent(report["node_uptime"])],
+        [
+            "GPU time that no failure cost",
+            f"{'at least ' if gpu_time['at_least'] else ''}{percent(gpu_time['kept'])}",
+        ],
+    ]
+    text = [
+        "Providers report how much of the time nodes were online. A node can be online while the training that it "
+        "belonged to stands still or is lost, so it stands here only for comparison."
+    ]
+    return Section(title="What it cost, and node uptime beside it", text=text, head=("", ""), rows=rows)
+
+
+def _side_by_side(left: Mapping[str, int], right: Mapping[str, int]) -> list[list[str]]:
+    pairs = [[[name, str(count)] for name, count in side.items()] for side in (left, right)]
+    longest = max(map(len, pairs))
+    first, second = ([*side, *[["", ""]] * (longest - len(side))] for side in pairs)
+    return [a + b for a, b in zip(first, second, strict=True)]
+
+
+def _failures(incidents: Sequence[Mapping[str, Any]]) -> Section:
+    head = (
+        "time",
+        "ledger and incident",
+        "what happened",
+        "cause",
+        "outcome",
+        "counts as",
+        "cost",
+        "evidence",
+    )
+    return Section(
+        title="Each of them, with its evidence", head=head, rows=[_failure(one) for one in incidents]
+    )
+
+
+def _failure(one: Mapping[str, Any]) -> list[str]:
+    if not one["counted"]:
+        counts = "no failure"
+    elif not one["supported"]:
+        counts = "failure, not supported"
+    else:
+        counts = "resolved" if one["resolved"] else "not resolved"
+    most = "at most " if one["at_most"] else ""
+    lost = "all its steps" if _uncounted(one) else f"{most}{counted(one['steps_lost'], 'step')}"
+    cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} begun again"
+    evidence = [f"entries {_runs(one['entries'])}", *filter(None, [one["blame"]]), *one["files"]]
+    evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
+    because = "" if one["because"] == one["reason"] else f": {one['because']}"
+    return [
+        one["time"],
+        f"{one['ledger'] + 1}, {'the end' if one['number'] is None else one['number']}",
+        one["reason"],
+        f"{one['cause']} ({one['confidence']} confidence){because}",
+        one["outcome"],
+        counts,
+        cost,
+        "; ".join(evidence),
+    ]
+
+
+def _uncounted(one: Mapping[str, Any]) -> bool:
+    """Steps were lost, and no entry says how many."""
+    return bool(one["at_most"]) and not one["steps_lost"]
+
+
+def _runs(numbers: Sequence[int]) -> str:
+    return ", ".join(map(str, numbers))

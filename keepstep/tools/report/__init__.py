@@ -1,0 +1,1 @@
+"""`keepstep report`: run statistics, the HTML report and incident traces."""

@@ -1,0 +1,238 @@
+"""One incident as a timeline for Perfetto and chrome://tracing: a row of phases, a row per rank, arrows for copied state.
+
+The format is Google's "Trace Event Format", its JSON object form. Times are the ledger's; what a ledger of an
+earlier version does not date is drawn in its order, from the announcement on.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from keepstep.client.incident_view import member_parts, outcome_and_price
+from keepstep.core.replicas.formatting import size
+from keepstep.errors import UsageError
+
+PROCESS = 1  # the whole incident is one process to the viewer; its main thread has the same number
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Span:
+    """Something that lasted, in seconds of the controller's clock. Spans of a row lie beside or inside each other."""
+
+    name: str
+    start_s: float
+    end_s: float
+    facts: Mapping[str, Any] = field(default_factory=dict)
+
+
+def write_trace(incident: Mapping[str, Any], out: Path) -> str:
+    """Write the file. Returns what to tell people; raises UsageError when it cannot be written."""
+    draft = out.with_name(f".{out.name}.{os.getpid()}")
+    try:
+        draft.write_text(json.dumps(trace(incident)), encoding="utf-8")
+        draft.rename(out)
+    except OSError as error:
+        draft.unlink(missing_ok=True)
+        raise UsageError(f"cannot write {out}: {error.strerror or error}") from None
+    return f"{out}: incident {incident['number']}; open it in https://ui.perfetto.dev or chrome://tracing"
+
+
+def trace(incident: Mapping[str, Any]) -> dict[str, Any]:
+    """The whole file: `traceEvents` in microseconds since the earliest of them, dated in `otherData`."""
+    rows = _Rows(incident)
+    # Viewers show the number behind the name: that of rank 3 ends in 3. Nobody may be 0, and the process is 1.
+    first = 10 ** max(2, len(str(max(rows.by_rank, default=0))))
+    threads = {PROCESS: ("phases", _phases(incident))}
+    threads |= {first + rank: (f"rank {rank}", row) for rank, row in sorted(rows.by_rank.items())}
+    threads |= {
+        2 * first + worker: (f"worker {worker}, which left", row) for worker, row in rows.left.items()
+    }
+    starts = [span.start_s for _, row in threads.values() for span in row]
+    origin_s = min(starts, default=_started_s(incident))
+    events = [_named("process_name", PROCESS, name=f"incident {incident['number']}")]
+    for thread, (name, row) in threads.items():
+        events += [
+            _named("thread_name", thread, name=name),
+            _named("thread_sort_index", thread, sort_index=thread),
+            *(_complete(span, thread, origin_s) for span in row),
+        ]
+    events += _arrows(incident, rows, first, origin_s)
+    return {
+        "displayTimeUnit": "ms",
+        "otherData": {
+            "incident": incident["number"],
+            "reason": incident.get("reason", ""),
+            "outcome": outcome_and_price(incident),
+            "unix_time_of_0_s": incident["time_s"] - (incident["opened_s"] - origin_s),
+        },
+        "traceEvents": events,
+    }
+
+
+# ---- what lasted ----------------------------------------------------------------------------------
+
+
+def _started_s(incident: Mapping[str, Any]) -> float:
+    return min(float(incident["opened_s"]), float(incident["first_evidence_s"]))
+
+
+def _announced_s(incident: Mapping[str, Any]) -> float:
+    """When the generation that resolved it was announced; of one that none resolved, as far as it is known."""
+    if not incident.get("generations"):
+        return float(incident.get("closed_s") or incident["opened_s"])
+    return float(incident["opened_s"]) + float(incident["phases_s"].get("decide", 0.0))
+
+
+def _phases(incident: Mapping[str, Any]) -> list[Span]:
+    """Each from the end of the one before, as `keepstep incidents show` draws them."""
+    from keepstep.ledger.incidents import PHASES
+
+    at_s = _started_s(incident)
+    found: list[Span] = []
+    facts = {"reason": incident.get("reason", ""), "blame": (incident.get("blame") or {}).get("text", "")}
+    for name in PHASES:
+        seconds = float(incident.get("phases_s", {}).get(name, 0.0))
+        if seconds > 0:
+            found.append(
+                Span(name=name, start_s=at_s, end_s=at_s + seconds, facts=facts if not found else {})
+            )
+        at_s += seconds
+    return found
+
+
+class _Rows:
+    """The spans of every rank, outer ones first, and of workers that gave their rank away."""
+
+    def __init__(self, incident: Mapping[str, Any]) -> None:
+        self.by_rank: dict[int, list[Span]] = {}
+        self.left: dict[int, list[Span]] = {}
+        self.rank_of: dict[int, int] = {}
+        self._announced_s = _announced_s(incident)
+        self._heirs = set((incident.get("replacements") or {}).values())
+        begun_s: dict[int, float] = {}
+        for member in incident.get("members") or ():
+            worker, rank = int(member["worker"]), member.get("rank")
+            row = self._played(member)
+            if rank is None:
+                self.left[worker] = row
+                continue
+            self.by_rank[int(rank)], self.rank_of[worker] = row, int(rank)
+            begun_s[int(rank)] = row[0].start_s
+        for rank, before in self._before(incident):
+            end_s = min(before.end_s, begun_s.get(rank, before.end_s))
+            if end_s > before.start_s:
+                cut = Span(name=before.name, start_s=before.start_s, end_s=end_s, facts=before.facts)
+                self.by_rank.setdefault(rank, []).append(cut)
+
+    def _played(self, member: Mapping[str, Any]) -> list[Span]:
+        """What a member did from the announcement to its first new step."""
+        facts = {}
+        if member.get("bytes"):
+            sources = ", ".join(str(source) for source in member.get("sources") or ())
+            transfer_s = float(member.get("transfer_s") or 0.0)
+            rate = f"{size(member['bytes'] / transfer_s)}/s" if transfer_s else ""
+            facts = {"state": size(member["bytes"]), "from workers": sources, "rate": rate}
+        parts = [
+            Span(
+                name=name,
+                start_s=self._announced_s + start_s,
+                end_s=self._announced_s + end_s,
+                facts=facts if name == "transfer" else {},
+            )
+            for name, start_s, end_s in member_parts(member)
+        ]
+        last_s = max((part.end_s for part in parts), default=self._announced_s)
+        resumed_s = self._announced_s + float(member.get("resumed_s") or 0.0)
+        if resumed_s > last_s:
+            parts.append(Span(name="first new step", start_s=last_s, end_s=resumed_s))
+        whole = Span(
+            name=f"worker {member['worker']}" + (" takes over" if member["worker"] in self._heirs else ""),
+            start_s=min([self._announced_s, *(part.start_s for part in parts)]),
+            end_s=max(last_s, resumed_s),
+        )
+        return [whole, *parts]
+
+    def _before(self, incident: Mapping[str, Any]) -> Iterator[tuple[int, Span]]:
+        """(rank, what it did until the announcement): gone, waiting, or played while its new worker was built."""
+        end_s = self._announced_s
+        gone = set()
+        for victim in incident.get("victims") or ():
+            gone.add(int(victim["rank"]))
+            lost_s = victim.get("lost_s")
+            yield (
+                int(victim["rank"]),
+                Span(
+                    name=f"worker {victim['worker']} is lost",
+                    start_s=_started_s(incident) if lost_s is None else float(lost_s),
+                    end_s=end_s,
+                    facts={"reason": victim["reason"], "node": victim["node"], "step": victim["step"]},
+                ),
+            )
+        for move in (incident.get("evidence") or {}).get("moves") or ():
+            ready_s, rank = float(move.get("ready_s") or 0.0), int(move["rank"])
+            name = f"worker {move['target']} is built, worker {move['source']} trains"
+            if ready_s > move["asked_s"] and rank not in gone:
+                facts = {"why": move["reason"], "copied ahead": size(move.get("copied_bytes") or 0)}
+                yield rank, Span(name=name, start_s=float(move["asked_s"]), end_s=ready_s, facts=facts)
+        # How the ranks stood is taken just before the first announcement; only of a single one is the time known.
+        stands = (incident.get("gathered") or {}).get("stands") or ()
+        if len(incident.get("generations") or ()) != 1 or incident.get("cause") == "migration":
+            return
+        for stand in stands:
+            if stand["alive"] and stand["waited_s"] and stand["rank"] not in gone:
+                facts = {
+                    "step": stand["step"],
+                    "phase": str(stand["phase"]).lower(),
+                    "at": stand.get("at", ""),
+                }
+                start_s = end_s - float(stand["waited_s"])
+                yield (
+                    int(stand["rank"]),
+                    Span(name="waits for others", start_s=start_s, end_s=end_s, facts=facts),
+                )
+
+
+# ---- the format -----------------------------------------------------------------------------------
+
+
+def _named(kind: str, thread: int, **args: Any) -> dict[str, Any]:
+    return {"ph": "M", "name": kind, "pid": PROCESS, "tid": thread, "args": args}
+
+
+def _microseconds(seconds: float) -> float:
+    """Whole nanoseconds, so that rounding never lets an inner span end behind its outer one."""
+    return round(seconds * 1e9) / 1000
+
+
+def _complete(span: Span, thread: int, origin_s: float) -> dict[str, Any]:
+    start_us, end_us = _microseconds(span.start_s - origin_s), _microseconds(span.end_s - origin_s)
+    facts = {name: value for name, value in span.facts.items() if value not in ("", None)}
+    return {
+        "ph": "X", "cat": "keepstep", "name": span.name, "pid": PROCESS, "tid": thread,
+        "ts": start_us, "dur": round(end_us - start_us, 3), "args": facts,
+    }  # fmt: skip
+
+
+def _arrows(incident: Mapping[str, Any], rows: _Rows, first: int, origin_s: float) -> list[dict[str, Any]]:
+    """From the rank whose worker served the state to the one that received it."""
+    events: list[dict[str, Any]] = []
+    for member in incident.get("members") or ():
+        target = rows.rank_of.get(int(member["worker"]))
+        copies = [] if target is None else [span for span in rows.by_rank[target] if span.name == "transfer"]
+        for source in member.get("sources") or ():
+            giver = rows.rank_of.get(int(source))
+            if not copies or giver is None or target is None:
+                continue
+            whole, copy = rows.by_rank[giver][0], copies[0]
+            common = {"cat": "transfer", "name": "state", "id": len(events) // 2 + 1, "pid": PROCESS}
+            for kind, rank, at_s in (
+                ({"ph": "s"}, giver, min(copy.start_s, whole.end_s)),
+                ({"ph": "f", "bp": "e"}, target, copy.start_s),
+            ):
+                events.append({**kind, "tid": first + rank, "ts": _microseconds(at_s - origin_s), **common})
+    return events

@@ -1,0 +1,329 @@
+"""A run as one HTML page that needs nothing else: no script, no font, no picture from elsewhere.
+
+Curves are drawn in boxes that stretch with the page, all words are plain text beside them: it reads the same on a
+phone, in print, and in light or dark. Nothing is told by colour alone.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from keepstep.client.incident_view import outcome_and_price, span, story
+from keepstep.core.replicas.formatting import counted
+from keepstep.tools.report.stats import RunFacts, Spread, Stall
+
+MOST_POINTS = 800
+MOST_STALLS = 30
+CLOSE_MARKS = 0.12  # of the width: on a phone their numbers would touch
+FLAT_RATIO = 8.0  # a peak this many times the median would flatten the rest: the axis becomes logarithmic
+WIDTH, HEIGHT = 1000.0, 300.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tick:
+    """`at`: percent of the axis, from the left or from the bottom."""
+
+    at: float
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mark:
+    """Incidents that lie close together. `first`: the one that the mark leads to; `hits`: where each lies."""
+
+    at: float
+    text: str
+    first: int
+    told: str
+    hits: Sequence[float]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chart:
+    """A line in its band, as SVG paths in a box of WIDTH by HEIGHT."""
+
+    title: str
+    note: str
+    line: str
+    band: str
+    across: Sequence[Tick]
+    up: Sequence[Tick]
+    marks: Sequence[Mark]
+
+
+def page(facts: RunFacts) -> str:
+    """The page's text."""
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
+    environment = Environment(
+        autoescape=True,
+        loader=FileSystemLoader(Path(__file__).parent),
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    return environment.get_template("run_page.html").render(
+        title=facts.status.get("job") or Path(str(facts.status.get("run_dir", "run"))).name,
+        state=state_of(facts),
+        headline=headline(facts),
+        parts=_parts(facts),
+        charts=_charts(facts),
+        box=(WIDTH, HEIGHT),
+        notes=notes(facts),
+        stalls=[_told(stall) for stall in _longest(facts.stalls)],
+        more_stalls=max(0, len(facts.stalls) - MOST_STALLS),
+        incidents=[_incident(incident, facts) for incident in facts.incidents],
+        steps=_table(facts),
+    )
+
+
+# ---- words, also for a terminal -------------------------------------------------------------------
+
+
+def state_of(facts: RunFacts) -> str:
+    """What became of the job, when and how long."""
+    status = facts.status
+    words = [str(status.get("state", ""))]
+    if status.get("world_size"):
+        words.append(counted(status["world_size"], "rank"))
+    if status.get("started_s"):
+        words.append(f"begun {time.strftime('%Y-%m-%d %H:%M', time.localtime(status['started_s']))}")
+        if status.get("ended_s"):
+            words.append(f"took {seconds(status['ended_s'] - status['started_s'])}")
+    return ", ".join(filter(None, words))
+
+
+def headline(facts: RunFacts) -> list[tuple[str, str, str]]:
+    """(name, figure, what it means) of what matters most."""
+    steps, whose = facts.status.get("step"), "committed by all ranks"
+    if steps is None and facts.step_times_s:  # ledgers of earlier versions do not say
+        steps, whose = max(facts.step_times_s) + 1, "reported"
+    share = "-" if facts.goodput is None else f"{_floor(100 * facts.goodput, 1):.1f}%"
+    of = (
+        "from the first step's report to the last"
+        if facts.step_times_s
+        else "from start to end, by the ledger"
+    )
+    found = [
+        ("goodput", share, f"of {seconds(facts.span_s)} {of}"),
+        ("steps", "-" if steps is None else f"{steps:,}", whose),
+        ("incidents", str(len(facts.incidents)), f"cost {seconds(facts.lost_to_incidents_s)}"),
+    ]
+    if facts.step_times_s:
+        others = sum(1 for stall in facts.stalls if not stall.incidents)
+        found += [
+            ("usual step", seconds(facts.usual_s), "the median"),
+            ("other stalls", str(others), f"cost {seconds(facts.lost_otherwise_s)}"),
+        ]
+    return found
+
+
+def notes(facts: RunFacts) -> list[str]:
+    """What the reader must know about the figures."""
+    found = []
+    if not facts.step_times_s:
+        found.append(
+            "The script reported no steps: with run.report(loss=...) this page has curves. Goodput leaves out the time "
+            "from first evidence to resumption of each incident."
+        )
+    elif facts.silent_ranks:
+        ranks = ", ".join(map(str, facts.silent_ranks[:8])) + (" ..." if len(facts.silent_ranks) > 8 else "")
+        found.append(
+            f"No report of rank {ranks} lies here: name the run directories of other nodes with --reports."
+        )
+    if facts.not_numbers:
+        found.append(f"{counted(facts.not_numbers, 'step')} had a loss that is no finite number; left out.")
+    return found
+
+
+def seconds(value: float) -> str:
+    """For people: 34.4 ms, 1.54 s, 12 min 5 s, 3 h 20 min."""
+    if value <= 0:
+        return "nothing"
+    if value < 0.9995:
+        return f"{1000 * value:.3g} ms"
+    if value < 99.5:
+        return f"{value:.3g} s"
+    return f"{int(value // 60)} min {int(value % 60)} s" if value < 3600 else span(value)
+
+
+def _floor(value: float, digits: int) -> float:
+    return math.floor(value * 10**digits) / 10**digits
+
+
+def _told(stall: Stall) -> Mapping[str, Any]:
+    return {
+        "step": f"{stall.step:,}",
+        "at": time.strftime("%H:%M:%S", time.localtime(stall.at_s)),
+        "lasted": seconds(stall.lasted_s),
+        "incidents": stall.incidents,
+        "why": "one of the first steps" if stall.early else "no incident",
+    }
+
+
+def _longest(stalls: Sequence[Stall]) -> list[Stall]:
+    kept = sorted(stalls, key=lambda stall: -stall.lost_s)[:MOST_STALLS]
+    return sorted(kept, key=lambda stall: stall.step)
+
+
+def _parts(facts: RunFacts) -> list[tuple[str, str, float, str]]:
+    """(kind, name, percent, time) of what the span went into."""
+    if facts.span_s <= 0:
+        return []
+    lost = facts.lost_to_incidents_s + facts.lost_otherwise_s
+    times = [
+        ("training", "training", max(0.0, facts.span_s - lost)),
+        ("incidents", "lost to incidents", facts.lost_to_incidents_s),
+        ("stalls", "other stalls", facts.lost_otherwise_s),
+    ]
+    return [(kind, name, 100 * part / facts.span_s, seconds(part)) for kind, name, part in times if part > 0]
+
+
+def _incident(incident: Mapping[str, Any], facts: RunFacts) -> dict[str, Any]:
+    from keepstep.ledger.incidents import PHASES
+
+    phases = [(name, float(incident.get("phases_s", {}).get(name, 0.0))) for name in PHASES]
+    whole, at, bars = sum(length for _, length in phases), 0.0, []
+    for name, length in phases:
+        if length > 0:
+            bars.append((name, 100 * at / whole, 100 * length / whole, seconds(length)))
+        at += length
+    return {
+        "number": incident["number"],
+        "reason": incident.get("reason", ""),
+        "when": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(incident["time_s"])),
+        "step": facts.step_of(incident["number"]),
+        "outcome": outcome_and_price(incident),
+        "blame": (incident.get("blame") or {}).get("text", ""),
+        "phases": bars,
+        "story": story(incident),
+    }
+
+
+# ---- curves ---------------------------------------------------------------------------------------
+
+
+def _charts(facts: RunFacts) -> list[Chart]:
+    times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
+    several = any(spread.low != spread.high for spread in facts.losses.values())
+    return [
+        _chart("Loss", "mean over the ranks, in the range of all" if several else "", facts.losses, facts),
+        _chart("Time of a step", "seconds", times, facts),
+    ] if len(times) > 1 else []  # fmt: skip
+
+
+def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts) -> Chart:
+    points, width = gathered(values)
+    if width > 1:
+        note += f"{', ' if note else ''}{width} steps to a point"
+    lows, highs = [p.low for _, p in points], [p.high for _, p in points]
+    middle = median([p.mean for _, p in points] or [0.0])
+    steep = bool(points) and min(lows) > 0 and max(highs) > FLAT_RATIO * middle
+    if steep:
+        note += f"{', ' if note else ''}logarithmic"
+    ticks = _logarithmic(min(lows), max(highs)) if steep else _linear(lows, highs)
+    bottom, top = ticks[0], ticks[-1]
+    if steep and top / bottom > 1000:  # in between the powers of ten are enough
+        ticks = [value for value in ticks if math.isclose(math.log10(value) % 1, 0, abs_tol=1e-9)]
+    steps = [*facts.step_times_s, *facts.losses]
+    first, last = min(steps), max(steps)
+
+    def x(step: float) -> float:
+        return (step - first) / (last - first)
+
+    def y(value: float) -> float:
+        if steep:
+            return math.log(value / bottom) / math.log(top / bottom)
+        return (value - bottom) / (top - bottom)
+
+    def path(values: Sequence[tuple[float, float]]) -> str:
+        return " ".join(f"{WIDTH * x(step):.1f},{HEIGHT * (1 - y(value)):.1f}" for step, value in values)
+
+    line = "M" + path([(step, p.mean) for step, p in points]) if points else ""
+    band = ""
+    if any(p.low != p.high for _, p in points):
+        upper, lower = [(step, p.high) for step, p in points], [(step, p.low) for step, p in points]
+        band = "M" + path([*upper, *reversed(lower)]) + "Z"
+    across = [
+        Tick(at=100 * x(step), text=f"{step:,.0f}") for step in _nice(first, last, 5) if first <= step <= last
+    ]
+    up = [Tick(at=100 * y(value), text=f"{value:.4g}") for value in ticks]
+    marks = _marks({one["number"]: facts.step_of(one["number"]) for one in facts.incidents}, x, facts)
+    return Chart(title=title, note=note, line=line, band=band, across=across, up=up, marks=marks)
+
+
+def gathered(values: Mapping[int, Spread]) -> tuple[list[tuple[float, Spread]], int]:
+    """At most MOST_POINTS points, and how many steps each stands for: its mean, its lowest and highest value."""
+    steps = sorted(values)
+    width = max(1, math.ceil(len(steps) / MOST_POINTS))
+    points = []
+    for start in range(0, len(steps), width):
+        part = steps[start : start + width]
+        found = [values[step] for step in part]
+        mean = sum(one.mean for one in found) / len(found)
+        spread = Spread(low=min(one.low for one in found), mean=mean, high=max(one.high for one in found))
+        points.append((sum(part) / len(part), spread))
+    return points, width
+
+
+def _nice(low: float, high: float, count: int) -> list[float]:
+    """Round values 1, 2 or 5 times a power of ten apart, from at or below `low` to at or above `high`."""
+    rough = (high - low) / count or 1.0
+    power = 10.0 ** math.floor(math.log10(rough))
+    step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough * 0.999)
+    return [step * index for index in range(math.floor(low / step), math.ceil(high / step) + 1)]
+
+
+def _linear(lows: Sequence[float], highs: Sequence[float]) -> list[float]:
+    low, high = min(lows, default=0.0), max(highs, default=1.0)
+    return _nice(low, high if high > low else low + (abs(low) or 1.0), 4)
+
+
+def _logarithmic(low: float, high: float) -> list[float]:
+    """1, 2 and 5 times the powers of ten, from at or below `low` to at or above `high`."""
+    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+    values = [factor * 10.0**power for power in powers for factor in (1, 2, 5)]
+    first = max(index for index, value in enumerate(values) if value <= low * (1 + 1e-9))
+    last = min(index for index, value in enumerate(values) if value >= high * (1 - 1e-9))
+    return values[first : max(last, first + 1) + 1]
+
+
+def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mark]:
+    """One for each incident that held up a step; close ones share theirs."""
+    groups: list[list[tuple[float, int]]] = []
+    for hit in sorted((x(step), number) for number, step in steps.items() if step is not None):
+        if groups and hit[0] - groups[-1][0][0] < CLOSE_MARKS:
+            groups[-1].append(hit)
+        else:
+            groups.append([hit])
+    told = {one["number"]: one.get("reason", "") for one in facts.incidents}
+    marks = []
+    for group in groups:
+        numbers = sorted(number for _, number in group)
+        many = len(numbers) > 1
+        marks.append(
+            Mark(
+                at=50 * (group[0][0] + group[-1][0]),
+                text=f"{numbers[0]}–{numbers[-1]}" if many else str(numbers[0]),
+                first=numbers[0],
+                told="; ".join(f"incident {number}: {told[number]}" for number in numbers[:5]),
+                hits=sorted({round(100 * at, 1) for at, _ in group}),
+            )
+        )
+    return marks
+
+
+def _table(facts: RunFacts) -> list[tuple[str, str, str]]:
+    """The curves in figures."""
+    times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
+    losses = dict(gathered({step: facts.losses[step] for step in facts.losses if step in times})[0])
+    return [
+        (f"{step:,.0f}", f"{losses[step].mean:.6g}" if step in losses else "", seconds(spread.mean))
+        for step, spread in gathered(times)[0]
+    ]

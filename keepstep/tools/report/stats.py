@@ -1,0 +1,203 @@
+"""What a run's reports and ledger say together: losses, how long each step took, where time was lost, and goodput.
+
+It counts and attributes; it draws nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any
+
+from keepstep.client.step_reports import Reports
+
+# A step without an incident is told as a stall when it took this many usual ones, and long enough to be noticed.
+STALL_FACTOR, STALL_LEAST_S = 3.0, 0.1
+SETTLED_STEPS = 4  # the first steps build buckets, caches and compiled code
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Spread:
+    """One value of several ranks: the lowest, the mean and the highest."""
+
+    low: float
+    mean: float
+    high: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stall:
+    """A step that took longer than usual. `lost_s`: what it took beyond a usual one; `incidents`: their numbers."""
+
+    step: int
+    at_s: float  # Unix time of its beginning
+    lasted_s: float
+    lost_s: float
+    incidents: tuple[int, ...]
+    early: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunFacts:
+    """`span_s`: from the first report of a step to the last; of a run without reports, the whole run."""
+
+    status: Mapping[str, Any]
+    incidents: Sequence[Mapping[str, Any]]
+    losses: Mapping[int, Spread] = field(default_factory=dict)
+    not_numbers: int = 0  # steps for which some rank reported a loss that is infinite or none
+    step_times_s: Mapping[int, float] = field(default_factory=dict)
+    usual_s: float = 0.0
+    stalls: Sequence[Stall] = ()
+    silent_ranks: Sequence[int] = ()
+    span_s: float = 0.0
+    startup_s: float | None = None
+    lost_to_incidents_s: float = 0.0
+    lost_otherwise_s: float = 0.0
+
+    @property
+    def goodput(self) -> float | None:
+        """The share of the span in which steps went on at their usual pace; None when there is no span yet."""
+        if self.span_s <= 0:
+            return None
+        return max(0.0, 1.0 - (self.lost_to_incidents_s + self.lost_otherwise_s) / self.span_s)
+
+    def step_of(self, incident: int) -> int | None:
+        """The step that an incident held up most."""
+        held = [stall for stall in self.stalls if incident in stall.incidents]
+        return max(held, key=lambda stall: stall.lasted_s).step if held else None
+
+
+def facts_of(
+    status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: Reports, now_s: float
+) -> RunFacts:
+    """`status` and `incidents` as the commands of these names print them; `now_s`: Unix time, for a job that runs."""
+    started_s = status.get("started_s")
+    lines = [line for rank in reports.ranks() for line in reports.lines[rank]]
+    if not lines:
+        span_s = 0.0 if started_s is None else (status.get("ended_s") or now_s) - started_s
+        stalled_s = _covered_s(_when(one, now_s) for one in incidents if _stops_training(one))
+        return RunFacts(
+            status=status, incidents=incidents, span_s=span_s, lost_to_incidents_s=min(stalled_s, span_s)
+        )
+    begun_s = min(line.time_s for line in lines)
+    losses, not_numbers = _losses(reports)
+    passed = _passed(reports)
+    spans = _spans(passed, begun_s)
+    times = {step: end_s - start_s for step, (start_s, end_s) in spans.items()}
+    first = min(passed)
+    usual_s = median([seconds for step, seconds in times.items() if step != first] or [0.0])
+    stalls = _stalls(spans, usual_s, _held_up(spans, incidents, now_s))
+    if times[first] <= usual_s:  # how far apart the ranks began, and no step's time
+        del times[first]
+    return RunFacts(
+        status=status,
+        incidents=incidents,
+        losses=losses,
+        not_numbers=not_numbers,
+        step_times_s=times,
+        usual_s=usual_s,
+        stalls=stalls,
+        silent_ranks=sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks())),
+        span_s=max(passed.values()) - begun_s,
+        startup_s=None if started_s is None else begun_s - started_s,
+        lost_to_incidents_s=sum(stall.lost_s for stall in stalls if stall.incidents),
+        lost_otherwise_s=sum(stall.lost_s for stall in stalls if not stall.incidents),
+    )
+
+
+def _losses(reports: Reports) -> tuple[dict[int, Spread], int]:
+    """By step, over the ranks; and how many steps had a loss that is no finite number."""
+    values: dict[int, list[float]] = {}
+    wrong = set()
+    for rank in reports.ranks():
+        for step, line in reports.counted(rank).items():
+            if line.loss is not None and math.isfinite(line.loss):
+                values.setdefault(step, []).append(line.loss)
+            elif line.loss is not None:
+                wrong.add(step)
+    spreads = {
+        step: Spread(low=min(found), mean=sum(found) / len(found), high=max(found))
+        for step, found in sorted(values.items())
+    }
+    return spreads, len(wrong)
+
+
+def _passed(reports: Reports) -> dict[int, float]:
+    """When the last rank had reported each step; of one that was computed again, the time that counts."""
+    passed: dict[int, float] = {}
+    for rank in reports.ranks():
+        for step, line in reports.counted(rank).items():
+            passed[step] = max(passed.get(step, 0.0), line.time_s)
+    return dict(sorted(passed.items()))
+
+
+def _spans(passed: Mapping[int, float], begun_s: float) -> dict[int, tuple[float, float]]:
+    """Beginning and end of each step. The first begins with the very first report: a run may have started again."""
+    spans = {}
+    last_s = begun_s
+    for step, end_s in passed.items():
+        spans[step] = (last_s, max(last_s, end_s))
+        last_s = max(last_s, end_s)
+    return spans
+
+
+def _when(incident: Mapping[str, Any], now_s: float) -> tuple[float, float]:
+    """First evidence and end in Unix time: the ledger dates the opening by both clocks."""
+    shift_s = float(incident["time_s"]) - float(incident["opened_s"])
+    closed_s = incident.get("closed_s")
+    return float(incident["first_evidence_s"]) + shift_s, now_s if closed_s is None else closed_s + shift_s
+
+
+def _stops_training(incident: Mapping[str, Any]) -> bool:
+    return incident.get("resolution") not in ("moved", "observed", "after_training")
+
+
+def _held_up(
+    spans: Mapping[int, tuple[float, float]], incidents: Sequence[Mapping[str, Any]], now_s: float
+) -> dict[int, list[int]]:
+    """Incidents by the step that each held up: the one that its verdict names, else the longest that it touched."""
+    found: dict[int, list[int]] = {}
+    steps = list(spans)  # they follow each other in time as well
+    starts_s, ends_s = [start_s for start_s, _ in spans.values()], [end_s for _, end_s in spans.values()]
+    for incident in incidents:
+        since_s, until_s = _when(incident, now_s)
+        touched = steps[bisect_right(ends_s, since_s) : bisect_left(starts_s, until_s)]
+        if touched:
+            longest = max(touched, key=lambda step: spans[step][1] - spans[step][0])
+            target = incident.get("target")
+            found.setdefault(target if target in touched else longest, []).append(int(incident["number"]))
+    return found
+
+
+def _stalls(
+    spans: Mapping[int, tuple[float, float]], usual_s: float, touched: Mapping[int, Sequence[int]]
+) -> list[Stall]:
+    """The steps that incidents held up, and others that were far too long."""
+    found = []
+    limit_s = max(STALL_FACTOR * usual_s, usual_s + STALL_LEAST_S)
+    for place, (step, (start_s, end_s)) in enumerate(spans.items()):
+        lasted_s = end_s - start_s
+        if step in touched or lasted_s > limit_s:
+            found.append(
+                Stall(
+                    step=step,
+                    at_s=start_s,
+                    lasted_s=lasted_s,
+                    lost_s=max(0.0, lasted_s - usual_s),
+                    incidents=tuple(touched.get(step, ())),
+                    early=place < SETTLED_STEPS,
+                )
+            )
+    return found
+
+
+def _covered_s(spans: Iterable[tuple[float, float]]) -> float:
+    """How long at least one of them lasted."""
+    covered_s, reached_s = 0.0, -math.inf
+    for start_s, end_s in sorted(spans):
+        covered_s += max(0.0, end_s - max(start_s, reached_s))
+        reached_s = max(reached_s, end_s)
+    return covered_s

@@ -1,0 +1,1 @@
+"""Resumable iteration over data loaders and streams."""

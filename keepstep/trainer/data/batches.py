@@ -1,0 +1,96 @@
+"""Whether the user's step changed its batch in place, and a copy to serve instead.
+
+A step that is redone must see the batch as it was served. Walks dicts, lists, tuples, named tuples and
+dataclasses; into other objects and numpy arrays it cannot look, and says so.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import operator
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from keepstep.trainer.state.containers import IMMUTABLE
+from keepstep.trainer.state.tensors import version
+
+
+class Served:
+    """One batch of the step under way. `rng`: the random state that its block starts from."""
+
+    def __init__(self, batch: Any, rng: dict[str, Any]) -> None:
+        self.batch = batch
+        self.rng = rng
+        self._leaves = _leaves(batch, [])  # held: a new object may get the id of one that is gone
+        self._versions = _versions(self._leaves)
+
+    def is_changed(self) -> bool:
+        """Whether a tensor was changed in place since, or anything replaced, added or removed."""
+        if self.batch is None:
+            return False
+        now = _leaves(self.batch, [])
+        same = len(now) == len(self._leaves) and all(map(operator.is_, now, self._leaves))
+        return not same or _versions(now) != self._versions
+
+    def is_intact(self) -> bool:
+        """Whether it is known to be what it was."""
+        plain = all(type(leaf) in IMMUTABLE or isinstance(leaf, Tensor) for leaf in self._leaves)
+        return plain and not self.is_changed()
+
+
+def _leaves(batch: Any, found: list[Any]) -> list[Any]:
+    """`found` with all that a nested batch holds, keys too, always in the same order."""
+    if type(batch) in IMMUTABLE or isinstance(batch, Tensor):
+        found.append(batch)
+    elif isinstance(batch, (list, tuple)):
+        for value in batch:
+            _leaves(value, found)
+    elif isinstance(batch, Mapping):
+        _leaves(list(batch.items()), found)
+    elif dataclasses.is_dataclass(batch) and not isinstance(batch, type):
+        _leaves([getattr(batch, field.name) for field in dataclasses.fields(batch)], found)
+    else:
+        found.append(batch)
+    return found
+
+
+def _versions(leaves: list[Any]) -> list[int]:
+    return [version(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
+
+
+def clone(batch: Any) -> Any:
+    """A copy whose tensors and containers share nothing with `batch`; other leaves are shared."""
+    return _mapped(batch, _copy_tensor)
+
+
+def _copy_tensor(tensor: Tensor) -> Tensor:
+    copied = tensor.detach().clone().requires_grad_(tensor.requires_grad)
+    return copied.pin_memory() if tensor.is_pinned() else copied
+
+
+def _mapped(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+    if isinstance(batch, Tensor):
+        with torch.no_grad():
+            return change(batch)
+    if isinstance(batch, Mapping):
+        items = {key: _mapped(value, change) for key, value in batch.items()}
+        return items if type(batch) is dict else _rebuilt(batch, items)
+    if isinstance(batch, tuple) and hasattr(batch, "_fields"):
+        return type(batch)(*(_mapped(value, change) for value in batch))
+    if isinstance(batch, (list, tuple)):
+        return _rebuilt(batch, [_mapped(value, change) for value in batch])
+    if dataclasses.is_dataclass(batch) and not isinstance(batch, type):
+        names = [field.name for field in dataclasses.fields(batch) if field.init]
+        return dataclasses.replace(batch, **{name: _mapped(getattr(batch, name), change) for name in names})
+    return batch
+
+
+def _rebuilt(container: Any, items: Any) -> Any:
+    """`items` as the container's own class where its constructor allows (a tokenizer's BatchEncoding does)."""
+    try:
+        return type(container)(items)
+    except TypeError:
+        return items

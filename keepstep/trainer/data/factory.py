@@ -1,0 +1,104 @@
+"""Choose the cursor for the data that a script passes to `run.steps`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+from keepstep.errors import UsageError
+from keepstep.trainer.data.base import DataCursor
+from keepstep.trainer.data.components import (
+    components,
+    epoch_setter,
+    is_map_loader,
+    is_prepared,
+    is_torch_loader,
+)
+from keepstep.trainer.data.map_style import Cursor
+from keepstep.trainer.data.prepared import DispatchCursor, ShardCursor
+from keepstep.trainer.data.stream import StreamCursor
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+
+def cursor_for(session: Session, loader: Any, epochs: int | None) -> DataCursor:
+    """Return a cursor that reports to `session`. Raises UsageError for data that cannot be resumed."""
+    built_as_rank = dist.get_rank()
+
+    def on_inexact(reason: str) -> None:
+        is_taking_over = session.page.step == 0
+        if is_taking_over and session.rank != built_as_rank:
+            # The pipeline may still read the old rank's shard. A worker built as this rank will not.
+            session.leave(f"built as rank {built_as_rank}, it cannot become rank {session.rank}: {reason}")
+        session.say(f"This recovery is not bit-exact: {reason}.")
+        session.protected.mark_inexact(reason, once=True)
+
+    return make_cursor(
+        loader,
+        epochs,
+        log=session.say,
+        on_inexact=on_inexact,
+        is_warming_up=lambda: session.rehearsing,
+        registered=[*session.protected.others.items(), *session.protected.per_rank.items()],
+    )
+
+
+def make_cursor(
+    loader: Any,
+    epochs: int | None,
+    *,
+    log: Callable[[str], None],
+    on_inexact: Callable[[str], None],
+    is_warming_up: Callable[[], bool] = lambda: False,
+    registered: Iterable[tuple[str, Any]] = (),
+) -> DataCursor:
+    """Return the cursor for `loader`.
+
+    Args:
+        log: Receives warnings.
+        on_inexact: Receives the reason when a restored position could not be verified.
+        is_warming_up: Whether this process is a spare that runs steps without peers.
+        registered: The names and objects given to `run.protect`.
+
+    Raises:
+        UsageError: If the data cannot be resumed.
+    """
+    _check_iterable(loader)
+    # A subclass that overrides __iter__ is treated like any other iterable.
+    iterates_as = type(loader).__iter__.__qualname__ if is_prepared(loader) else ""
+    is_shard = iterates_as == "DataLoaderShard.__iter__"
+    is_dispatcher = iterates_as == "DataLoaderDispatcher.__iter__"
+    base = loader.base_dataloader if is_shard or is_dispatcher else loader
+    set_epoch = epoch_setter(loader)
+    inner: Cursor | StreamCursor
+    if is_map_loader(base) and type(base).__iter__ is DataLoader.__iter__:
+        inner = Cursor(base, epochs, on_worker_death=log, set_epoch=set_epoch)
+    else:
+        inner = StreamCursor(base, epochs, log=log, on_inexact=on_inexact, set_epoch=set_epoch)
+        _check_not_registered([loader, *inner.source.stateful], registered)
+    if is_dispatcher:
+        return DispatchCursor(loader, epochs, inner, on_inexact=on_inexact, is_warming_up=is_warming_up)
+    return ShardCursor(loader, epochs, inner) if is_shard else inner
+
+
+def _check_iterable(loader: Any) -> None:
+    if not isinstance(loader, Iterable):
+        raise UsageError(
+            f"run.steps() requires a DataLoader or another iterable of batches, not {type(loader).__name__}. "
+            "For a number of steps, use until=N."
+        )
+    if any(one.num_workers > 0 and not one.in_order for one in filter(is_torch_loader, components(loader))):
+        raise UsageError("A DataLoader with in_order=False has no repeatable order. Remove that argument.")
+
+
+def _check_not_registered(managed: list[Any], registered: Iterable[tuple[str, Any]]) -> None:
+    """A retry would load the registered state into a running iterator, and samples would repeat."""
+    for name, value in registered:
+        if any(value is one for one in managed):
+            raise UsageError(
+                f"run.steps() already restores the position of {name!r}. Remove it from run.protect()."
+            )

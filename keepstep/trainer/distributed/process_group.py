@@ -1,0 +1,431 @@
+"""Elastic process groups: the outer group stays for ever, its inner one lives for a generation.
+
+The script, DDP, FSDP2, DeviceMesh and DTensor hold an `ElasticGroup`. While all is well it hands
+every collective to the inner group. When something failed (`Groups.poison`), the one that noticed it
+answers as if all had gone well, and the next one in the script's own thread leaves the step; elsewhere they
+all answer at once without communicating. It knows nothing of votes or state: the session decides.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import hashlib
+import threading
+import time
+import warnings
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+
+from keepstep.errors import StepInterrupted, UsageError
+from keepstep.trainer.cuda.group import NcclGroup
+from keepstep.trainer.distributed import c10d_compat, fake_collectives
+from keepstep.trainer.distributed.barriers import GATE_TAG, FarGate
+from keepstep.trainer.distributed.interrupt import leave_lost_step
+from keepstep.trainer.distributed.p2p import paired
+from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.replay_log import (
+    Journal,
+    Told,
+    let_the_speaker_hear,
+    outputs_of,
+    with_aliased_outputs,
+)
+from keepstep.trainer.distributed.work import (
+    BackgroundWork,
+    BatchWork,
+    DoneWork,
+    ForgottenError,
+    GuardedWork,
+    Operation,
+    result_of,
+    wait_until_over,
+)
+from keepstep.trainer.runtime import error_classifier
+from keepstep.wire.flight_recorder import CODES, FIRST_PAIRED, GroupRing, group_label
+
+BACKEND_NAME = "keepstep"
+_BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
+MAX_SWALLOWED = 100_000
+_MAIN = threading.main_thread().ident
+
+
+IN_A_LOADER = (
+    "{name} in a DataLoader's worker process: it plays no rank, and no other rank would answer it. Communicate in the "
+    "training process, and hand the result to the dataset before the loader is made."
+)
+
+IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
+VOID = "{name}: the job is recovering from a failure; this thread's work is void."
+
+REFUSALS = {
+    Place.AFTER_GATE: (
+        "{name} after optimizer.step() in the same block: a rank that died between the two could not be "
+        "replaced exactly. Move it before optimizer.step(), or into `with step.aside():` of the next iteration; "
+        "a second update with a forward and backward of its own needs a block of its own."
+    ),
+    Place.OUTSIDE: (
+        "{name} outside a step: nobody could serve it again to a replacement. Move it into `with step:` before "
+        "optimizer.step(), or into `with step.aside():` at the head of the iteration (evaluation, logging, "
+        "checkpoints; every forward of an FSDP model communicates)."
+    ),
+    Place.LAST_WORK: (
+        "{name} in the work of run.finish(): only rank 0 does it, and no other rank would answer. What needs all ranks, as "
+        "a sharded model's full state dict does, belongs into `with step.aside():` of one more step (docs/script.md, The end)."
+    ),
+}
+
+
+class ElasticGroup(dist.ProcessGroup):
+    """The group that the script holds. `ranks`: its global ranks; `key`: the same at every member."""
+
+    def __init__(self, registry: Groups, name: str, ranks: list[int], group_rank: int, size: int) -> None:
+        super().__init__(group_rank, size)  # type: ignore[call-arg]
+        self._own_rank = group_rank
+        self._own_name = name
+        self.registry = registry
+        self.ranks = list(ranks) if ranks else list(range(size))
+        self.ordinal = registry.ordinal(self.ranks)
+        self.inner: dist.ProcessGroup | None = None
+        self.far_gate: FarGate | None = None  # of the inner group, where ranks are on several nodes
+        self.ring: GroupRing | None = None
+        self.backend_options: Any = None  # the script's `pg_options`
+        self.waiting = False  # the main thread is blocked on one of its operations
+        self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
+
+    @property
+    def key(self) -> str:
+        return f"{'-'.join(map(str, self.ranks))}#{self.ordinal}"
+
+    @property
+    def short_key(self) -> str:
+        """For a store: the key names every rank, thousands of them."""
+        return hashlib.sha256(self.key.encode()).hexdigest()
+
+    def set_rank(self, group_rank: int, ranks: list[int]) -> None:
+        """Play another rank from now on (a hot spare's promotion)."""
+        self._own_rank = group_rank
+        self.ranks = list(ranks)
+
+    def connected(self, inner: dist.ProcessGroup, generation: int) -> None:
+        """Communicate by `inner` from now on; collectives are numbered from 1 again."""
+        if self.ring is not None:
+            label = group_label(self.ranks, self.ordinal)
+            self.ring.begin(generation, self.key, label, self.size(), self.getRank())
+        self.inner, self.far_gate = inner, None
+        self._batches.clear()
+
+    def wait_for(self, work: Any) -> None:
+        """Wait for an operation of the inner group. Raises RuntimeError when it failed or never ends."""
+        self.waiting = threading.get_ident() == _MAIN
+        try:
+            wait_until_over(work, self.registry.fabric)
+        except ForgottenError:
+            # The inner group's destructor would wait for it: it stays until the process ends.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))
+            raise
+        finally:
+            self.waiting = False
+
+    # ---- what torch asks of a group -------------------------------------------------------------
+
+    def getRank(self) -> int:  # noqa: N802 - torch's name
+        return getattr(self, "_own_rank", -1)
+
+    def getBackendName(self) -> str:  # noqa: N802 - torch's name
+        return BACKEND_NAME
+
+    def getGroupName(self) -> str:  # noqa: N802 - torch's name
+        return self._own_name
+
+    @property
+    def group_name(self) -> str:  # type: ignore[override]
+        return self._own_name
+
+    def _set_group_name(self, name: str) -> None:
+        """Torch sets the name it gave us; ours came with the creation."""
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        devices = [torch.device("cpu")]
+        if torch.cuda.is_available():
+            devices.append(torch.device("cuda"))
+        return devices
+
+    def shutdown(self) -> None:
+        self.inner = None
+
+    def abort(self) -> None:
+        self.inner = None
+
+    def barrier(self, *arguments: Any, **options: Any) -> Any:
+        return self.collective("barrier", arguments, options)
+
+    def _get_backend(self, device: torch.device) -> Any:
+        return c10d_compat.BackendView(device)
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
+        work = self.barrier(dist.BarrierOptions())
+        if timeout is not None:
+            limit_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+            deadline_s = time.monotonic() + limit_s
+            while not (work.is_completed() or self.registry.poisoned):
+                if time.monotonic() > deadline_s:
+                    raise RuntimeError(f"monitored_barrier: not all ranks arrived within {limit_s:g} s")
+                time.sleep(0.005)
+        work.wait()
+
+    def start_batch(self, count: int | None = None) -> None:
+        """Hold back this thread's next `count` operations, or all up to `_end_coalescing`, to launch them together."""
+        self._batches[threading.get_ident()] = ([], count)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        self.start_batch()
+
+    def _end_coalescing(self, device: torch.device | None = None) -> BatchWork:
+        calls, _ = self._batches.pop(threading.get_ident())
+        with self.inner.batch() if isinstance(self.inner, NcclGroup) else contextlib.nullcontext():
+            works = [self.collective(*call) for call in calls]
+        return BatchWork(works)
+
+    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Any:
+        """PyTorch 2.14's gather into one tensor, as a gather into its slices."""
+        is_root = options.rootRank == self.getRank()
+        outputs = [list(output.view(self.size(), *tensor.shape))] if is_root else []
+        return self.collective("gather", (outputs, [tensor], options), {})
+
+    # ---- one way for every collective -----------------------------------------------------------
+
+    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Hand `name` to the inner group, or answer it alone; never raises for a lost peer in a step."""
+        if self._batches and (batch := self._batches.get(threading.get_ident())):
+            calls, count = batch
+            calls.append((name, arguments, options))
+            return self._end_coalescing() if len(calls) == count else None
+        registry = self.registry
+        if (
+            threading.get_ident() != _MAIN
+            and _is_background_thread()
+            and not (registry.solo or registry.poisoned)
+        ):
+            return self._in_background(name, arguments, options)
+        if not (registry.open or self._admit(name)) or self.inner is None:
+            return self._detour(name, arguments)
+        journal = registry.journal
+        code = CODES.get(name, 0)
+        place = self.note(code, byte_count(arguments), _peer(arguments) if code >= FIRST_PAIRED else 0)
+        try:
+            in_setup = journal is not None and not journal.setup_over
+            work = self._begin(name, with_aliased_outputs(arguments) if in_setup else arguments, options)
+        except RuntimeError as error:
+            return self.refused(name, arguments, place, error)
+        told = None if journal is None else journal.begin(self.key, name, outputs_of(name, arguments))
+        operation = Operation(work, self, name, arguments, place, told=told)
+        registry.track(operation)
+        return GuardedWork(operation, registry.waits, result_of(arguments))
+
+    def _admit(self, name: str) -> bool:
+        """Whether a collective may run although it is in no step or aside. Raises UsageError."""
+        registry = self.registry
+        if registry.forked or registry.solo:
+            return False
+        if registry.place is Place.AFTER_BREAK:
+            everyone = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_PAIRED
+            if everyone and threading.get_ident() == _MAIN:
+                registry.close_loop()
+        elif registry.place in (Place.AFTER_GATE, Place.OUTSIDE) and not registry.poisoned:
+            registry.on_misplaced(name, REFUSALS[registry.place].format(name=name))
+        else:
+            return False
+        return not registry.poisoned
+
+    def _in_background(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """A thread that the script started (it saves a checkpoint, say) is in no step: nothing waits for what it does,
+        and its failures are its own to handle."""
+        if self.registry.forked:
+            raise UsageError(IN_A_LOADER.format(name=name))
+        if self.inner is None:
+            raise ConnectionError(VOID.format(name=name))
+        return BackgroundWork(self._begin(name, arguments, options), self, name, result_of(arguments))
+
+    def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """The inner group's work, which can be waited for with a limit."""
+        if CODES.get(name, 0) < FIRST_PAIRED:
+            return getattr(self.inner, name)(*arguments, **options)
+        if arguments[-1] == GATE_TAG:
+            raise UsageError(f"{name}: the tag {GATE_TAG} is Keepstep's own. Take a smaller one.")
+        work = getattr(self.inner, name)(*arguments, **options)
+        return paired(work) if isinstance(work, c10d.Work) else work  # a GPU's can be already
+
+    def note(self, code: int, byte_count: int, peer: int = 0) -> int:
+        """A collective begins: for whoever looks at this process from outside. Returns its place in the ring."""
+        registry, ring = self.registry, self.ring
+        registry.collectives += 1
+        if registry.page is not None:
+            registry.page.collectives = registry.collectives  # a hang is told from who stands outside
+        return 0 if ring is None else ring.enter(code, byte_count, peer)
+
+    def refused(self, name: str, arguments: tuple[Any, ...], place: int, error: Exception) -> DoneWork:
+        """The inner group did not even begin with a collective."""
+        self.noted_failure(place)
+        self.collective_failed(name, arguments, error)
+        return DoneWork(result_of(arguments))
+
+    def _detour(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        registry = self.registry
+        if registry.forked:
+            raise UsageError(IN_A_LOADER.format(name=name))
+        if registry.solo:
+            outputs = outputs_of(name, arguments)
+            if registry.journal is None or not registry.journal.replay(self.key, name, outputs):
+                fake_collectives.answer(name, self.size(), self.getRank(), arguments)
+            return DoneWork(result_of(arguments))
+        if registry.poisoned:
+            leave_lost_step(registry)
+            self._answer_poisoned(name, arguments)
+            return DoneWork(result_of(arguments))
+        if registry.place is Place.LAST_WORK and self.size() == 1:
+            fake_collectives.answer(name, 1, 0, arguments)  # nobody else is asked
+            return DoneWork(result_of(arguments))
+        if registry.place in REFUSALS:
+            raise UsageError(REFUSALS[registry.place].format(name=name))
+        raise UsageError(
+            f"{name}: the group of ranks {self.ranks} is not connected. If the script has destroyed it: call "
+            "dist.destroy_process_group() after the loop only."
+        )
+
+    def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None:
+        """A collective failed: poison, tell the session, and answer as if every peer were a clone.
+
+        Observing, the error goes on to the script. So does an error in the arguments, which no recovery would fix.
+        """
+        if error_classifier.is_invalid_argument(error) and not self.registry.poisoned:
+            raise error
+        self.registry.poison(f"{name} on ranks {self.ranks}: {_first_line(error)}")
+        if self.registry.observing:
+            raise error
+        self._answer_poisoned(name, arguments)
+
+    def _answer_poisoned(self, name: str, arguments: tuple[Any, ...]) -> None:
+        registry = self.registry
+        registry.swallowed += 1
+        if _is_background_thread():
+            raise ConnectionError(VOID.format(name=name))
+        if registry.place is Place.SETUP:
+            registry.on_stranded()  # a setup is never repaired: every rank starts again
+        if registry.place is not Place.STEP and registry.place is not Place.AFTER_GATE:
+            raise StepInterrupted(f"{name} in {registry.place.value} while the job recovers")
+        if registry.swallowed > MAX_SWALLOWED:
+            raise StepInterrupted(
+                f"{MAX_SWALLOWED} collectives in one poisoned step: it waits for a reduced flag"
+            )
+        if arguments:  # released once a stream has waited for the result
+            fake_collectives.answer(name, self.size(), self.getRank(), arguments)
+
+    def noted_failure(self, place: int) -> None:
+        """The collective with this place in the ring has failed."""
+        if self.ring is not None:
+            self.ring.failed(place)
+
+    def keep_in_journal(self, told: Told, name: str, arguments: tuple[Any, ...]) -> None:
+        """Note what a finished collective brought, for whoever takes this rank later."""
+        if self.registry.journal is not None:
+            self.registry.journal.keep(told, name, outputs_of(name, arguments))
+
+
+def _first_line(error: Exception) -> str:
+    lines = str(error).splitlines()
+    return lines[0][:200] if lines else type(error).__name__
+
+
+def byte_count(arguments: tuple[Any, ...]) -> int:
+    """Bytes of the first tensor: what the ring keeps of a collective's shape."""
+    first = arguments[0] if arguments else None
+    while type(first) is list and first:
+        first = first[0]
+    try:
+        return first.nbytes  # type: ignore[union-attr]
+    except (AttributeError, RuntimeError):  # no tensor, or a sparse one
+        return 0
+
+
+def _peer(arguments: tuple[Any, ...]) -> int:
+    """The other rank, within the group, of a send or receive; -1: any."""
+    other = arguments[1] if len(arguments) > 1 else -1
+    return other if isinstance(other, int) and 0 <= other < 1 << 20 else -1
+
+
+def _is_background_thread() -> bool:
+    """True in a thread that the script started itself (autograd's own threads are unknown to Python)."""
+    thread = threading.current_thread()
+    return thread is not threading.main_thread() and not isinstance(thread, threading._DummyThread)
+
+
+def _make(name: str) -> Callable[..., Any]:
+    def collective(self: ElasticGroup, *arguments: Any, **options: Any) -> Any:
+        return self.collective(name, arguments, options)
+
+    collective.__name__ = name
+    return collective
+
+
+for _name in fake_collectives.ANSWERS:
+    if _name != "barrier":
+        setattr(ElasticGroup, _name, _make(_name))
+
+
+def register(registry: Groups, *, devices: list[str]) -> None:
+    """Make torch build elastic groups for the backend name "keepstep"."""
+
+    def create(options: Any, backend_options: Any = None) -> ElasticGroup:
+        group = ElasticGroup(
+            registry,
+            options.group_id,
+            list(options.global_ranks_in_group),
+            options.group_rank,
+            options.group_size,
+        )
+        group.backend_options = backend_options
+        registry.add(group)
+        return group
+
+    dist.Backend.register_backend(BACKEND_NAME, create, extended_api=True, devices=devices)
+    _make_every_group_elastic()
+    c10d_compat.install(ElasticGroup)
+
+    def replayed() -> Journal | None:
+        return registry.journal if registry.solo and registry.place is Place.SETUP else None
+
+    let_the_speaker_hear(replayed)
+
+
+def _make_every_group_elastic() -> None:
+    """A group that names its backend would be torch's own: nobody could connect it anew, and its members never meet."""
+    original = c10d._new_group_with_tag
+    if hasattr(original, "__wrapped__"):
+        return
+
+    @functools.wraps(original)
+    def new_group(
+        ranks: Any = None, timeout: Any = None, backend: Any = None, *more: Any, **options: Any
+    ) -> Any:
+        named = {part.rpartition(":")[2] for part in str(backend or BACKEND_NAME).lower().split(",")}
+        if dist.get_backend() == BACKEND_NAME:
+            if strange := named - _BACKENDS:
+                raise UsageError(
+                    f"dist.new_group(backend={backend!r}): Keepstep cannot connect {strange.pop()} anew after a failure. "
+                    "Leave the backend out."
+                )
+            backend = None
+            if timeout is not None and isinstance(getattr(dist.group.WORLD, "inner", None), NcclGroup):
+                warnings.warn(IGNORED_TIMEOUT, stacklevel=3)
+        return original(ranks, timeout, backend, *more, **options)
+
+    c10d._new_group_with_tag = new_group

@@ -1,0 +1,240 @@
+"""What ranks tell each other while setting up and is no tensor state, kept to be told again.
+
+A run id by broadcast_object_list, a pipeline's shapes, the mean of all ranks' samples: a replacement, which
+rehearses alone, could not guess them. Every rank keeps what its setup's collectives brought; whoever takes that
+rank gets it replayed in the same order. Large float tensors are state: the transfer brings them, or it is said.
+
+Of the first steps it keeps what one other rank told: a pipeline's stages tell each other their shapes in there,
+rank 0 an object of its own. What all ranks reduce or gather, a rehearsal answers well enough by itself.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Callable, Container, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+
+from keepstep.errors import UsageError, WireError
+from keepstep.trainer.state import serialization
+from keepstep.trainer.state.tensors import storage_key
+
+MAX_FLOATS_BYTES = 64 << 10  # of one tensor; a larger one is state
+MAX_ALL_FLOATS_BYTES = (
+    4 << 20
+)  # together, the smallest first: biases that the script broadcasts are state, too
+MAX_PLAIN_BYTES = 128 << 20
+MAX_JOURNAL_BYTES = 8 << 20  # compressed: it must fit, as base64, into one message
+_RECEIVES = frozenset({"recv", "recv_anysource"})
+_TOLD_TO_ALL = frozenset({"broadcast", "scatter"})
+_TELL_OBJECTS, MOST_FRAMES = frozenset({"broadcast_object_list", "scatter_object_list"}), 20
+_OF_OBJECTS = frozenset({torch.uint8, torch.int64})  # DDP sends the order of its buckets round as int32
+_IN_STEPS = "in steps: "
+
+TOO_LARGE = (
+    "what the ranks told each other ahead of run.steps() (objects, whole numbers) has {found:.0f} MiB{packed}, and a "
+    "replacement can be told {limit} MiB: let every rank read or compute for itself what is large."
+)
+NOT_KEPT = (
+    "a tensor of {size} bytes that the ranks told each other ahead of run.steps() ({name}) is not protected: a "
+    "replacement will not have it. Make it a buffer of the protected model, or let every rank compute it for itself."
+)
+
+Told = list[torch.Tensor]  # what one collective brought; an empty tensor where that is left out
+
+
+def _is_float(tensor: torch.Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+def _tells_objects() -> bool:
+    """Whether the script told an object with this: BatchNorm's counters are whole numbers as well."""
+    frame = inspect.currentframe()
+    for _ in range(MOST_FRAMES):
+        if frame is None:
+            return False
+        if frame.f_code.co_name in _TELL_OBJECTS:
+            return True
+        frame = frame.f_back
+    return False
+
+
+def outputs_of(name: str, arguments: Sequence[Any]) -> list[torch.Tensor]:
+    """The tensors that collective `name` writes, flat, in the order of its arguments."""
+    if not arguments or name in ("send", "barrier"):
+        return []
+    first = arguments[0]
+    if isinstance(first, torch.Tensor):
+        return [first]
+    flat: list[torch.Tensor] = []
+    for item in first or []:
+        flat.extend([item] if isinstance(item, torch.Tensor) else item)
+    return flat
+
+
+def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """A collective's arguments, with its large outputs replaced by new tensors on the same memory.
+
+    `Journal.end_setup` warns about outputs that are still alive. A backend's thread drops its references some
+    time after the collective has completed, so it must not hold the tensor objects that the journal watches.
+    """
+    return (_aliased(arguments[0]), *arguments[1:]) if arguments else arguments
+
+
+def _aliased(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_aliased(item) for item in value]
+    if type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes > MAX_FLOATS_BYTES:
+        return value.detach()
+    return value
+
+
+class Journal:
+    """Keeps (live setup) or replays (rehearsal) what was told, by group and collective."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, deque[Told]] = {}
+        self._bytes = 0  # but for floats
+        self._large: list[tuple[weakref.ref[torch.Tensor], str]] = []
+        self.replayed: deque[Told] = deque(maxlen=2)
+        self.groups: list[str] = []  # keys of the rank's groups, in the order of their making
+        self.parameters = ""  # identity of their names
+        self.setup_over = False
+        self.whole = False  # the first steps are in it, too
+        self.fetch_whole: Callable[[], Journal] | None = None  # waits until the rank has made them
+
+    def _is_told_again(self, name: str, outputs: Sequence[torch.Tensor]) -> bool:
+        """The same for who keeps and for who replays, or one would be told what belongs to another collective."""
+        if not self.setup_over:
+            return bool(outputs)
+        if name in _TOLD_TO_ALL:
+            return _OF_OBJECTS.issuperset(tensor.dtype for tensor in outputs) and _tells_objects()
+        return name in _RECEIVES and not all(map(_is_float, outputs))
+
+    def _key(self, group_key: str, name: str) -> str:
+        return f"{_IN_STEPS if self.setup_over else ''}{group_key}/{name}"
+
+    # ---- a live rank ----------------------------------------------------------------------------
+
+    def begin(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> Told | None:
+        """The place of a collective that begins, for `keep`: asynchronous ones may end in another order."""
+        if not self._is_told_again(name, outputs):
+            return None
+        told: Told = []
+        self._entries.setdefault(self._key(group_key, name), deque()).append(told)
+        return told
+
+    def keep(self, told: Told, name: str, outputs: Sequence[torch.Tensor]) -> None:
+        """Note what a finished collective brought."""
+        for tensor in outputs:
+            size = tensor.numel() * tensor.element_size()
+            if _is_float(tensor):
+                left_out = self.setup_over or size > MAX_FLOATS_BYTES
+                if left_out and not self.setup_over:
+                    self._large.append((weakref.ref(tensor), name))
+            else:
+                self._bytes += size
+                left_out = self._bytes > MAX_PLAIN_BYTES
+            told.append(torch.empty(0) if left_out else tensor.detach().cpu().clone())
+
+    def end_setup(self, state: Container[Any]) -> list[str]:
+        """The first step comes next. `state`: storage keys of all that is protected. Returns what a replacement will lack."""
+        self.setup_over = True
+        every = (told for kept in self._entries.values() for told in kept)
+        floats = [(one.nbytes, told, at) for told in every for at, one in enumerate(told) if _is_float(one)]
+        together = 0
+        for size, told, at in sorted(floats, key=lambda item: item[0]):
+            together += size
+            if together > MAX_ALL_FLOATS_BYTES:
+                told[at] = torch.empty(0)
+        alive = [(tensor, name) for ref, name in self._large if (tensor := ref()) is not None]
+        self._large.clear()
+        return [
+            NOT_KEPT.format(size=tensor.nbytes, name=name)
+            for tensor, name in alive
+            if storage_key(tensor) not in state
+        ]
+
+    def to_bytes(self) -> bytes:
+        """The journal as it is handed to the agent. Raises UsageError when it is too large to be told."""
+        limit = MAX_JOURNAL_BYTES >> 20
+        if self._bytes > MAX_PLAIN_BYTES:
+            raise UsageError(TOO_LARGE.format(found=self._bytes / (1 << 20), packed="", limit=limit))
+        entries = {key: list(kept) for key, kept in self._entries.items()}
+        own = {"groups": self.groups, "parameters": self.parameters, "whole": self.whole}
+        data = zlib.compress(serialization.to_bytes({**own, "entries": entries}), 1)
+        if len(data) > MAX_JOURNAL_BYTES:
+            raise UsageError(
+                TOO_LARGE.format(found=len(data) / (1 << 20), packed=" when compressed", limit=limit)
+            )
+        return data
+
+    # ---- a replacement --------------------------------------------------------------------------
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Journal:
+        """The inverse of `to_bytes`. Raises WireError."""
+        journal = cls()
+        reader = zlib.decompressobj()
+        try:
+            plain = reader.decompress(data, 2 * MAX_PLAIN_BYTES)
+        except zlib.error as error:
+            raise WireError(f"a journal cannot be unpacked: {error}") from None
+        content = serialization.from_bytes(plain)
+        journal.groups, journal.parameters = content["groups"], content["parameters"]
+        journal.whole = content["whole"]
+        journal._entries = {key: deque(kept) for key, kept in content["entries"].items()}
+        return journal
+
+    def replay(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> bool:
+        """Write what this collective brought into its outputs; False when some of them are still to be answered.
+
+        Of the first steps all is told in a circle: whoever follows a living rank rehearses more of them.
+        """
+        if not self._is_told_again(name, outputs):
+            return False
+        if self.setup_over and not self.whole and self.fetch_whole is not None:
+            newer, self.whole = self.fetch_whole()._entries, True
+            self._entries.update({key: kept for key, kept in newer.items() if key.startswith(_IN_STEPS)})
+        waiting = self._entries.get(self._key(group_key, name))
+        if not waiting:
+            return False
+        told = waiting.popleft()
+        self.replayed.append(told)
+        if self.setup_over:
+            waiting.append(told)
+        if [(kept.numel(), kept.dtype) for kept in told] != [(one.numel(), one.dtype) for one in outputs]:
+            return False
+        with torch.no_grad():
+            for output, kept in zip(outputs, told, strict=True):
+                output.copy_(kept.view(output.shape))
+        return True
+
+
+def let_the_speaker_hear(journal_of_setup: Callable[[], Journal | None]) -> None:
+    """Let `dist.broadcast_object_list` give what was told to the rank that told it, too: its replacement may have drawn another
+    seed, and the others know the first. `journal_of_setup`: what is replayed at the moment, if anything is."""
+    original = c10d.broadcast_object_list
+    if getattr(original, "_keepstep", False):
+        return
+
+    @functools.wraps(original)
+    def broadcast_object_list(object_list: list[Any], *arguments: Any, **options: Any) -> None:
+        original(object_list, *arguments, **options)
+        journal = journal_of_setup()
+        if journal is None or [len(told) for told in journal.replayed] != [1, 1]:
+            return
+        (sizes,), (whole,) = journal.replayed
+        if sizes.numel() == len(object_list) and int(sizes.sum()) == whole.numel():
+            parts = whole.split(sizes.tolist())
+            object_list[:] = [c10d._tensor_to_object(part, part.numel(), None) for part in parts]
+
+    broadcast_object_list._keepstep = True  # type: ignore[attr-defined]
+    dist.broadcast_object_list = c10d.broadcast_object_list = broadcast_object_list

@@ -1,0 +1,332 @@
+"""Handles of collectives: the guarded one, whose failure poisons instead of raising, and the done one.
+
+gloo forgets who waits for a message that was half-way when its connection ended (`keepstep.trainer.distributed.gloo`). So nobody
+waits for gloo alone: `wait_until_over` looks up now and then, and who waits in C++ is freed by `GuardedWork.free`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.distributed.interrupt import leave_lost_step
+
+if TYPE_CHECKING:
+    from keepstep.trainer.distributed.gloo import GlooFabric
+    from keepstep.trainer.distributed.process_group import ElasticGroup
+    from keepstep.trainer.distributed.replay_log import Told
+
+_Work = dist.distributed_c10d.Work
+LOOK_UP, LOOK_UP_OFTEN = timedelta(seconds=0.05), timedelta(seconds=0.005)  # often: once its group is cut
+
+
+class ForgottenError(RuntimeError):
+    """An operation whose connection ended in the middle of a message: gloo will never say so."""
+
+
+def wait_until_over(work: Any, fabric: GlooFabric | None) -> None:
+    """Wait for an operation of a group of `fabric`. Raises what it raised, or ForgottenError when it never ends."""
+    while True:
+        try:
+            work.wait(LOOK_UP if fabric is None or not fabric.is_cut else LOOK_UP_OFTEN)
+            return
+        except RuntimeError:
+            if work.is_completed():
+                work.wait()  # raises what really happened; or it has ended well just now
+                return
+            if fabric is not None and fabric.is_over:
+                raise ForgottenError("its connection ended in the middle of a message") from None
+
+
+def result_of(arguments: tuple[Any, ...]) -> Any:
+    """What the future of a collective holds: its outputs as a list, which DDP's reducer expects."""
+    if not arguments:
+        return []
+    return [arguments[0]] if isinstance(arguments[0], torch.Tensor) else arguments[0]
+
+
+def _flattened(result: Any) -> list[torch.Tensor]:
+    if isinstance(result, list | tuple):
+        return [tensor for item in result for tensor in _flattened(item)]
+    return [result] if isinstance(result, torch.Tensor) else []
+
+
+def _completed_future(result: Any) -> torch.futures.Future[Any]:
+    """A future of `result`. Waiting for it orders CUDA streams after the current one."""
+    tensors = _flattened(result)
+    devices: list[Any] = list({tensor.device for tensor in tensors if tensor.is_cuda})
+    future: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+    future.set_result(tensors)
+    return future
+
+
+class Waits:
+    """How long the user's thread has waited for other ranks since it was last asked.
+
+    DDP waits in C++, where no Python runs. It does so after its last bucket: so from the newest bucket that was
+    handed to it up to the next wait that is seen, all time counts as waiting.
+    """
+
+    __slots__ = ("handed_ns", "spent_ns")
+
+    def __init__(self) -> None:
+        self.spent_ns = 0
+        self.handed_ns = 0  # when C++ got the newest bucket; 0: a wait was seen since
+
+    def end(self, began_ns: int) -> None:
+        """A wait is over that began at `began_ns`, on CLOCK_MONOTONIC."""
+        self.spent_ns += time.monotonic_ns() - (self.handed_ns or began_ns)
+        self.handed_ns = 0
+
+    def on_stream(self, wait: Callable[[], None]) -> None:
+        """Call `wait`, which blocks the current CUDA stream but not the host."""
+        wait()
+
+    def take(self, spent_ns: int) -> int:
+        """How much of the last `spent_ns` was not waiting, in ns; the count begins anew."""
+        waited_ns, self.spent_ns = self.spent_ns, 0
+        return max(0, spent_ns - waited_ns)
+
+
+class DoneWork(_Work):
+    """A collective that was answered on the spot (rehearsal, or a poisoned step)."""
+
+    def __init__(self, result: Any) -> None:
+        super().__init__()
+        self._future: torch.futures.Future[Any] = torch.futures.Future()
+        self._future.set_result(result)
+
+    def wait(self, timeout: Any = None) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def is_success(self) -> bool:
+        return True
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self._future
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._future.value())
+
+
+class Operation:
+    """A running collective of an inner group, as the registry of all groups keeps it until it is over.
+
+    `lent`: its future is in C++'s hands, where whoever waits for it hears nothing from us but its end.
+    """
+
+    __slots__ = ("_arguments", "_group", "_name", "_place", "_told", "lent", "work")
+
+    def __init__(
+        self,
+        work: Any,
+        group: ElasticGroup,
+        name: str,
+        arguments: tuple[Any, ...],
+        place: int,
+        *,
+        told: Told | None = None,
+        lent: bool = False,
+    ) -> None:
+        self.work = work  # None: it is over
+        self._group = group
+        self._name = name
+        self._arguments = arguments
+        self._place = place  # in the group's ring
+        self._told = told  # its place in the journal
+        self.lent = lent
+
+    def wait(self) -> None:
+        """Wait for its end. Never raises in a step: a failure poisons."""
+        work, group = self.work, self._group
+        if work is None:
+            return
+        try:
+            if work.is_completed():
+                work.wait()  # raises what went wrong
+            else:
+                group.wait_for(work)
+        except Exception as error:
+            arguments = self._arguments
+            self._forget()
+            group.noted_failure(self._place)
+            group.collective_failed(self._name, arguments, error)
+            return
+        if (ring := group.ring) is not None:
+            ring.ended(self._place)
+        if self._told is not None:
+            group.keep_in_journal(self._told, self._name, self._arguments)
+        self._forget()
+
+    def wait_for_result(self) -> None:
+        """The script's wait. In a step, a GPU operation only blocks the stream: the commit barrier checks it."""
+        work, registry = self.work, self._group.registry
+        if not isinstance(work, DeviceWork):
+            self.wait()
+        elif registry.in_step and self._told is None and not work.needs_host_wait:
+            try:
+                registry.waits.on_stream(work.block_stream)
+            except RuntimeError:
+                self.wait()  # handles the failure
+            self._arguments = ()
+        else:
+            self.wait()
+            leave_lost_step(registry)
+
+    def future(self) -> Any:
+        """The inner group's future, or None if the caller must wait instead."""
+        work = self.work
+        if isinstance(work, DeviceWork):
+            # NCCL's future completes at the launch, and no commit barrier checks an aside's results.
+            unchecked = self._group.registry.in_aside and self._name not in ("send", "recv")
+            work = None if unchecked else work.native
+        elif work is not None:
+            self.lent = True
+        return None if work is None else work.get_future()
+
+    def note_end(self) -> None:
+        """Mark it as complete in the flight recorder."""
+        if (ring := self._group.ring) is not None:
+            ring.ended(self._place)
+
+    def _forget(self) -> None:
+        # Tensors must not live longer than the collective: FSDP counts on their memory.
+        self.work = None
+        self._arguments = ()
+
+    def is_completed(self) -> bool:
+        """Whether it has ended, well or not."""
+        return self.work is None or bool(self.work.is_completed())
+
+    def failure(self) -> str | None:
+        """Why it failed, when it has ended in failure; None while it runs or when it succeeded."""
+        work = self.work
+        if work is None or not work.is_completed():
+            return None
+        try:
+            work.wait()
+        except Exception as error:
+            self._group.noted_failure(self._place)
+            return f"{self._name}: {error}"
+        self.note_end()
+        return None
+
+    def drain(self) -> None:
+        """Wait for the end of a cut collective, whatever it is."""
+        work = self.work
+        self._forget()
+        if work is not None:
+            try:
+                self._group.wait_for(work)
+            except Exception:
+                pass
+
+    def free(self) -> None:
+        """The inner group is over: whoever waits for this in C++ goes on, in a step that is poisoned anyway."""
+        work = self.work
+        if work is not None and self.lent and not work.is_completed():
+            work.get_future().set_result(result_of(self._arguments))
+
+
+class BackgroundWork(_Work):
+    """A running collective of a thread that the script started. `wait` raises ConnectionError when it failed."""
+
+    def __init__(self, work: Any, group: ElasticGroup, name: str, result: Any = None) -> None:
+        super().__init__()
+        self._work, self._group, self._name, self._result = work, group, name, result
+
+    def wait(self, timeout: Any = None) -> bool:
+        try:
+            self._group.wait_for(self._work)
+        except RuntimeError as error:
+            raise ConnectionError(f"{self._name}: {error}") from None
+        return True
+
+    def is_completed(self) -> bool:
+        return bool(self._work.is_completed())
+
+    def is_success(self) -> bool:
+        return bool(self._work.is_success())
+
+    def get_future(self) -> Any:
+        if isinstance(self._work, DeviceWork):  # NCCL's future would hide an abort
+            self.wait()
+            return _completed_future(self._result)
+        return self._work.get_future()
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._result)
+
+
+class GuardedWork(_Work):
+    """What Python holds of a running collective. `wait()` never raises in a step: it poisons."""
+
+    def __init__(self, operation: Operation, waits: Waits, result: Any = None) -> None:
+        super().__init__()
+        self._operation = operation
+        self._waits = waits
+        self._result = result
+
+    def wait(self, timeout: Any = None) -> bool:
+        if self._operation.work is not None:
+            began_ns = time.monotonic_ns()
+            self._operation.wait_for_result()
+            self._waits.end(began_ns)
+        return True
+
+    def is_completed(self) -> bool:
+        completed = self._operation.is_completed()
+        if completed and isinstance(self._operation.work, DeviceWork):
+            self.wait()  # a script that only polls must not miss an abort
+        return completed
+
+    def result(self) -> list[torch.Tensor]:
+        return _flattened(self._result)
+
+    def is_success(self) -> bool:
+        return self._operation.failure() is None
+
+    def get_future(self) -> Any:
+        """The inner group's own future: no Python runs on gloo's thread. When it fails, DDP raises
+        out of backward; the step's block swallows that and DDP is reset."""
+        future = self._operation.future()
+        if future is None:
+            self.wait()
+            return _completed_future(self._result)
+        self._waits.handed_ns = time.monotonic_ns()
+        return future
+
+
+class BatchWork(_Work):
+    """The operations of one `batch_isend_irecv` or coalescing block."""
+
+    def __init__(self, works: list[Any]) -> None:
+        super().__init__()
+        self._works = works
+
+    def wait(self, timeout: Any = None) -> bool:
+        for work in self._works:
+            work.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
+    def is_success(self) -> bool:
+        return all(work.is_success() for work in self._works)
+
+    def result(self) -> list[torch.Tensor]:
+        return [tensor for work in self._works for tensor in work.result()]
+
+    def get_future(self) -> Any:
+        self.wait()
+        return _completed_future(self.result())

@@ -1,1 +1,0 @@
-"""Resumable iteration over streams and Accelerate's loaders. `keepstep.trainer.data` covers map-style datasets."""

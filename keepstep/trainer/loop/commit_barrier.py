@@ -1,0 +1,199 @@
+"""The gate: an all-reduce of one number before `optimizer.step()` that decides whether a step commits.
+
+It lives in a global optimizer pre-step hook, so the user's `optimizer.step()` stays as it is. To
+return is to commit; to raise StepInterrupted is to serve the step again. Vote and reconnection
+happen in here.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from keepstep.core.worker.events import ApplyUpdate, EnterGate, GatePassed, GradientsCompleted
+from keepstep.errors import UsageError
+from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.distributed.barriers import FarGate
+from keepstep.trainer.distributed.interrupt import mark_backward
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.loop.scalers import Scalers
+from keepstep.trainer.loop.step_hooks import BarrierHook
+from keepstep.trainer.recovery.recovery import Outcome
+from keepstep.trainer.validation.late_backward import refuse_later_backward
+from keepstep.trainer.validation.update_inputs import Unnamed
+from keepstep.wire.shared_memory import Phase
+
+if TYPE_CHECKING:
+    from keepstep.trainer.loop.loop import Loop
+    from keepstep.trainer.runtime.session import Session
+
+_GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # of every step
+
+
+class Gate:
+    """This rank's gate, and the hook that leads every optimizer through it."""
+
+    def __init__(self, session: Session, loop: Loop) -> None:
+        self._session = session
+        self._loop = loop
+        self.passed = False  # in the block that is open
+        self._known: set[int] = set()
+        self._unnamed = Unnamed(session.protected)
+        self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
+        self.scalers = Scalers(session.protected)
+        self.scalers.lead(lambda: loop.in_block, self.reach, session.unsupported)
+        mark_backward(session.protected.parameters().values(), session.groups)
+        refuse_later_backward(
+            session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
+        )
+
+    def _unrestorable_tensors(self) -> list[torch.Tensor]:
+        """Parameters and large buffers: no copy of them is kept for retrying a step."""
+        if not self._loop.in_block:
+            return []
+        protected, limit = self._session.protected, self._loop.recorder.small_bytes
+        parameters = [tensor for kind in protected.weights() for _, tensor in kind]
+        return parameters + [buffer for buffer in protected.buffers().values() if buffer.nbytes > limit]
+
+    # ---- the hook -------------------------------------------------------------------------------
+
+    def _before_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
+        if not self._loop.in_block:
+            place = self._session.groups.place
+            # A checkpoint ahead of the first step makes the optimizer's state by an empty update (`get_state_dict`).
+            at_start = place is Place.SETUP or (
+                place is Place.ASIDE and self._session.machine.step_count == 0
+            )
+            after_loop = place in (Place.AFTER_BREAK, Place.CLOSING)
+            if self._session.live and not at_start and not after_loop:
+                self._session.unsupported(
+                    "optimizer.step() outside `with step:`: nobody could serve it again to a replacement. "
+                    "Move it into the block."
+                )
+            return None
+        if not self._session.checks.disabled:
+            self._check_registered(optimizer)
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            self.reach()
+            return None
+        wrapped = self._gated(closure)
+        if len(args) > 1:
+            return (args[0], wrapped, *args[2:]), kwargs
+        return args, {**kwargs, "closure": wrapped}
+
+    def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
+        try:
+            self._unnamed.refuse_states()
+            if id(optimizer) not in self._known:
+                self._unnamed.meet(optimizer)
+                self._known.add(id(optimizer))
+        except UsageError as error:
+            self._session.unsupported(str(error))
+
+    def _gated(self, closure: Any) -> Any:
+        calls = 0
+
+        def run() -> Any:
+            nonlocal calls
+            calls += 1
+            if calls > 1:
+                self._session.unsupported(
+                    "the optimizer evaluates its closure more than once in a step (LBFGS does): it cannot be "
+                    "repeated exactly. Use an optimizer that evaluates it once."
+                )
+            with torch.enable_grad():
+                loss = closure()
+            self.reach()
+            return loss
+
+        return run
+
+    # ---- the gate itself ------------------------------------------------------------------------
+
+    def reach(self, closed_gates: int | None = None) -> None:
+        """Pass the gate once in this block. Raises StepInterrupted when the step is served again.
+
+        `closed_gates`: for the gates after the last step, how many will have been passed with this one.
+        """
+        if self.passed:
+            return  # a container and its parts, or a later optimizer of the same block
+        session = self._session
+        if not session.rehearsing:
+            began_ns, generation = time.monotonic_ns(), session.machine.generation
+            self._pass(session.closed_gates if closed_gates is None else closed_gates)
+            if session.machine.generation is generation:  # else it was a recovery
+                session.page.count_gate(time.monotonic_ns() - began_ns)
+        else:
+            self._loop.rehearsal.at_gate()
+        self.passed = True
+        self.hook.barrier_passed()
+
+    def _pass(self, closed_gates: int) -> None:
+        session, loop = self._session, self._loop
+        if isinstance(session.fabric, NcclFabric) and not session.groups.poisoned:
+            self._wait_for_device(session.fabric)
+        if session.groups.finish_outstanding():
+            loop.before_gate(closed_gates)
+            if session.lender.active:
+                session.lender.tell_due()
+            actions = session.tell(_GRADIENTS_COMPLETED)
+            entry = actions[0] if actions else None
+            if isinstance(entry, EnterGate) and (passed := self._reduce(entry.pending)) is not None:
+                actions = session.tell(GatePassed(pending=passed) if passed else _GATE_PASSED)
+                if actions and isinstance(actions[-1], ApplyUpdate):
+                    if loop.exchange.offers:
+                        loop.exchange.withdraw()
+                    if session.lender.active:
+                        session.lender.after_gate(passed, loop)
+                    session.groups.settle(place=Place.AFTER_GATE)
+                    if session.faults.ordered:
+                        session.faults.at("after_gate")
+                    session.groups.waits.end(session.page.phase_since_ns)
+                    session.page.enter(Phase.UPDATE)
+                    if session.faults.ordered:
+                        session.faults.begin_update()
+                    return
+        outcome = loop.recover()
+        if outcome is Outcome.ROLL:
+            session.groups.settle(place=Place.AFTER_GATE)
+            session.page.enter(Phase.UPDATE)
+            return
+        loop.interrupt(outcome)
+
+    def _wait_for_device(self, fabric: NcclFabric) -> None:
+        """The step's one host wait. A rank whose GPU work failed or was aborted must not enter the barrier."""
+        groups = self._session.groups
+        try:
+            groups.waits.on_stream(lambda: fabric.synchronize(one.work for one in groups.outstanding))
+        except RuntimeError as error:
+            groups.poison(str(error).partition("\n")[0][:200])
+            if groups.observing:
+                raise
+
+    def _reduce(self, pending: int) -> int | None:
+        """The all-reduce: the largest contribution. None when it failed (the failure was told)."""
+        session = self._session
+        groups = session.groups
+        session.page.enter(Phase.GATE)
+        if session.node_gate is not None:
+            value = session.node_gate.reduce(pending, lambda: groups.poisoned)
+            if session.faults.ordered:
+                session.faults.miss_gate()
+            return None if groups.poisoned else value
+        world = groups.members[0]
+        if world.inner is None:
+            return None
+        try:
+            gate = world.far_gate = world.far_gate or FarGate(world.inner, world.getRank(), world.size())
+            world.wait_for(gate.contribute(pending))
+        except RuntimeError as error:
+            groups.poison(f"gate: {str(error).splitlines()[0][:200]}")
+            if groups.observing and not groups.poisoned:
+                raise  # recovery is for protected jobs
+            return None
+        if session.faults.ordered:
+            session.faults.miss_gate()
+        return None if groups.poisoned else gate.largest

@@ -1,0 +1,438 @@
+"""The training loop of one rank: what is served, when it is served again, where steps begin and end.
+
+`for step in run.steps(...)` walks through here. The order of one iteration: recover if something
+failed; at a step's boundary hand state to those who wait for it and take the record; fetch the
+batch; let the script run its asides and its block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.core.worker.events import BlockEnded, ServeState
+from keepstep.errors import StepInterrupted, UsageError
+from keepstep.trainer.cuda import timing
+from keepstep.trainer.data.base import DataCursor
+from keepstep.trainer.data.batches import Served, clone
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.loop.commit_barrier import Gate
+from keepstep.trainer.loop.digests import Proof
+from keepstep.trainer.loop.reports import Reports
+from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
+from keepstep.trainer.loop.warmup import Rehearsal
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.recovery.recovery import Outcome, Recovery, tell_resumed
+from keepstep.trainer.recovery.state_sync import StateExchange
+from keepstep.trainer.runtime import error_classifier
+from keepstep.trainer.runtime.session import Released, Session
+from keepstep.trainer.state.accelerate_state import protect_accelerators
+from keepstep.trainer.state.tensor_bytes import read_ahead
+from keepstep.trainer.step import Step
+from keepstep.trainer.validation.weight_mutation import Strays
+from keepstep.wire.shared_memory import Phase
+
+ALL_CLOSED = 1 << 30  # somebody passed every gate there is
+_BLOCK_ENDED = BlockEnded()
+
+LATE_CHANGE = (
+    "this rank's own state changes between optimizer.step() and the next step. If the rank fails in that interval, "
+    "one step's change can be lost and the incident is not marked bit-exact. Where possible, make the change "
+    "before optimizer.step()."
+)
+
+
+class Loop:
+    """Serves steps to one script: a session has one loop in its life."""
+
+    def __init__(
+        self,
+        session: Session,
+        reports: Reports,
+        *,
+        cursor: DataCursor | None,
+        until: int | None,
+        become_rank: Callable[[], bool],
+        take_over: Callable[[], None],
+    ) -> None:
+        self.session = session
+        self.reports = reports
+        protect_accelerators(session.protected)
+        limit = session.link.welcome.record_bytes
+        self.recorder = Recorder(session.page, session.protected, limit, session.checks)
+        self.recorder.on_record = session.keeper.send
+        self.exchange = StateExchange(session, self.recorder)
+        self._strays = Strays(session)
+        self.recovery = Recovery(
+            session,
+            lambda action: self.exchange.receive(action, self),
+            self._serve_standing,
+            self.exchange.replicas,
+        )
+        self.gate = Gate(session, self)
+        if session.device_type == "cuda":
+            timing.install(session, self.gate)
+        self.rehearsal = Rehearsal(self, cursor, become_rank)
+        self.proof = Proof(session, reports)
+        self.in_block = False
+        self._cursor = cursor
+        self._until = until
+        self._take_over = take_over
+        self._took_over = False
+        self._served: list[Served] = []  # since the last commit
+        self._replay: deque[Served] = deque()
+        self._trailing: list[Served] = []  # served after the last update, until the loop has ended
+        self._start_cursor: dict[str, Any] | None = None
+        self._clones_batches = False
+        self._micro = 0
+        self._batches = 0
+        self._committed_ns = 0
+        self._warned_late = False
+        self._described = False
+        if self._cursor is not None:
+            for text in self._cursor.warnings(session.world_size):
+                session.say(text)
+
+    # ---- serving --------------------------------------------------------------------------------
+
+    def next_step(self) -> Step:
+        """The next iteration of the script's loop. Raises StopIteration when training is over."""
+        session = self.session
+        if self.in_block:
+            raise UsageError("the loop goes on inside `with step:`: leave the block before the next step.")
+        if session.rehearsing:
+            rehearsed = self.rehearsal.next_step()
+            if rehearsed is not None:
+                return rehearsed
+            self._micro = 0
+            self._took_over = True
+        while True:
+            session.page.enter(Phase.BETWEEN)
+            self._turn()
+            if self._took_over:  # it is the rank now, state and all, and has not served a step yet
+                self._took_over = False
+                self._take_over()
+            if session.closed_gates:  # this worker took over a rank that had finished
+                session.final_step = session.steps_done
+                self.proof.at_end(session.final_step)
+                raise StopIteration
+            try:
+                step = self._serve()
+            except StepInterrupted:  # in a collective of the loader
+                session.rewind_due = True
+                continue
+            if step is not None:
+                return step
+            if self.pass_empty_gate():
+                raise StopIteration
+
+    def _turn(self) -> None:
+        """Recover if something failed since the last block, and rewind to the step's start."""
+        session = self.session
+        while session.must_turn:
+            if self.recover() is Outcome.REDO:
+                self.session.rewind_due = True
+            session.page.enter(Phase.BETWEEN)  # it waits no longer: others may, for its first batch
+        if self.session.rewind_due:
+            self.session.rewind_due = False
+            self._put_back()
+            self.gate.scalers.forget_step()
+            self._micro = 0
+            replayable = self._cursor is None or self._cursor.replayable
+            if not all(replayable and served.is_intact() for served in self._served):
+                self._fetch_again()
+            self._replay = deque(self._served)
+        if self._replay:
+            self._offer(self._start_cursor)
+
+    def _put_back(self) -> None:
+        self._strays.before_redo()
+        self.recorder.put_back(self.session.machine.step_count)
+
+    def _serve(self) -> Step | None:
+        """The next batch as a step; None at the end of the loop."""
+        if self._replay:
+            served = self._replay.popleft()
+            rng.restore(served.rng)
+            return self._make_step(served.batch, retry=True)
+        if not self._served:
+            self._boundary()
+        if self._until is not None and self.session.machine.step_count >= self._until:
+            return None
+        if self._cursor is None:
+            fetched = self.recorder.start_rng if not self._served else rng.capture()
+            self._served.append(Served(None, fetched))
+            return self._make_step(None)
+        try:
+            batch = self._call_loader(self._cursor.next_batch)
+        except StopIteration:
+            return None
+        self._served.append(Served(batch, rng.capture()))
+        return self._make_step(batch)
+
+    def _fetch_again(self) -> None:
+        """What the lost step was served may not be what it was: take it from the loader once more."""
+        assert self._cursor is not None
+        assert self._start_cursor is not None
+        self._cursor.restore(self._start_cursor)
+        rng.restore(self.recorder.start_rng)
+        self._served.clear()
+
+    def _call_loader(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a method of the cursor. Raises StepInterrupted if a failure interrupts its collectives."""
+        assert self._cursor is not None
+        if not self._cursor.communicates:
+            return method(*args, **kwargs)
+        groups = self.session.groups
+        groups.settle(place=Place.ASIDE)
+        try:
+            return method(*args, **kwargs)
+        finally:
+            groups.settle(place=Place.OUTSIDE)
+
+    def _make_step(self, batch: Any, *, retry: bool = False) -> Step:
+        if self._cursor is not None:
+            batch = self._call_loader(self._cursor.deliver, batch, retry=retry)
+        number, micro = self.session.machine.step_count, self._micro
+        self._micro += 1
+        served = clone(batch) if self._clones_batches else batch
+        return Step(self, number=number, micro=micro, index=self._batches + micro, batch=served)
+
+    def _place(self) -> dict[str, Any] | None:
+        """Where the loop stands behind the batches served so far. None: without a loader, and one for each step."""
+        if self._cursor is not None:
+            return self._cursor.state()
+        if self._batches == self.session.steps_done and len(self._served) <= 1:
+            return None
+        return {"served": self._batches + len(self._served)}
+
+    def _boundary(self) -> None:
+        """Between two steps: state may be copied from here on, and the record is taken."""
+        session, machine = self.session, self.session.machine
+        cursor = self._start_cursor = self._place()
+        if session.serving is not None:
+            self._offer(cursor)
+        if session.lender.active:
+            session.lender.lend(cursor, session.closed_gates)
+        if session.faults.ordered:
+            session.faults.at("between")
+        with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
+            self.exchange.replicas.at_boundary()
+            self.recorder.write_start(
+                machine.step_count, machine.lineage.digest, cursor, session.closed_gates
+            )
+        if not self._described and is_due(machine.step_count, session.resumption_due):
+            self._described = True
+            describe_state(session, self.recorder)
+        if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
+            self._warned_late = True
+            session.say(LATE_CHANGE)
+        self.recorder.remember(machine.step_count)
+        self._strays.step_begins()
+
+    def _serve_standing(self, action: ServeState) -> None:
+        """A donor computes nothing: whoever needs its state copies it at once, as the step under way found it."""
+        if self._served:
+            self._put_back()
+            rng.restore(self.recorder.start_rng)
+            cursor = self._start_cursor
+        else:
+            cursor = self._place()
+        self.exchange.offer(action, cursor, self.session.closed_gates)
+
+    def _offer(self, cursor: dict[str, Any] | None) -> None:
+        session = self.session
+        if session.serving is not None:
+            action, session.serving = session.serving, None
+            self.exchange.offer(action, cursor, session.closed_gates)
+
+    def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
+        """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
+        self.session.closed_gates = closed_gates
+        self._strays.forget()
+        self._trailing.clear()
+        self._served.clear()
+        self._replay.clear()
+        self.session.rewind_due = False
+        self._micro = 0
+        if self._cursor is not None and cursor is not None:
+            self._cursor.restore(cursor, verify=own)
+        self._batches = step - closed_gates if cursor is None else cursor["served"]
+        self.gate.scalers.forget_step()
+
+    # ---- the block ------------------------------------------------------------------------------
+
+    def enter_block(self) -> None:
+        """`with step:` begins."""
+        if self.in_block:
+            raise UsageError("`with step:` inside another one: one block is one step.")
+        self.in_block = True
+        self.gate.passed = False
+        session = self.session
+        if not session.rehearsing:
+            session.page.enter(Phase.STEP)
+            session.groups.settle(place=Place.STEP)
+            if session.faults.ordered:
+                session.faults.begin_block()
+
+    def leave_block(self, error: BaseException | None) -> bool:
+        """`with step:` ends. True: the exception is swallowed, the step is served again."""
+        self.in_block = False
+        session = self.session
+        if session.faults.ordered:
+            session.faults.end_block()
+        if session.rehearsing:
+            if error is None and self.gate.passed:
+                self.rehearsal.committed()
+            return isinstance(error, StepInterrupted)
+        if error is not None:
+            return self._unwound(error)
+        if not self._clones_batches and self._served and self._served[-1].is_changed():
+            self._clones_batches = True
+            session.say("the script changes its batches in place: it is served copies from now on")
+        if self.gate.passed:
+            self._commit()
+        elif session.groups.poisoned:
+            self.session.rewind_due = True
+        else:
+            session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
+        session.groups.settle(place=Place.OUTSIDE)
+        return False
+
+    def _unwound(self, error: BaseException) -> bool:
+        session = self.session
+        groups = session.groups
+        groups.settle(place=Place.OUTSIDE)
+        self.reports.drop()
+        if isinstance(error, StepInterrupted):
+            return True  # the gate has recovered; `rewind_due` says how
+        if isinstance(error, UsageError) or self.gate.passed:
+            return False
+        if not isinstance(error, Exception | SystemExit):
+            return False
+        failure = groups.find_failure() or error_classifier.lost_peer(error)
+        if failure is not None:
+            groups.poison(failure)
+        if groups.poisoned:
+            self.session.rewind_due = True
+            return True
+        return False
+
+    def before_gate(self, closed_gates: int) -> None:
+        """All own collectives succeeded: the record leaves the process, then the rank contributes."""
+        session = self.session
+        after = session.next_lineage
+        if self.in_block and not self.gate.hook.changed_weights:
+            self.recorder.check_before_gate()
+            self._strays.before_gate()
+        cursor = self._place()
+        self.exchange.replicas.at_barrier()
+        self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
+        if self.reports.waiting:
+            assert session.rank is not None
+            self.reports.flush(session.rank, after.step - 1, session.generation_number)
+        session.keeper.await_kept()
+        if session.faults.ordered:
+            session.faults.at("gate")
+
+    def recover(self) -> Outcome:
+        """From a safe point of the user's thread to a new generation."""
+        self.reports.drop()
+        self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
+        self.recovery.in_step = bool(self._served)
+        return self.recovery.run()
+
+    def interrupt(self, outcome: Outcome) -> None:
+        """The gate recovered without a commit: unwind the block. Raises StepInterrupted."""
+        self.session.rewind_due = outcome is Outcome.REDO
+        raise StepInterrupted(f"step {self.session.machine.step_count} is served again ({outcome.value})")
+
+    def _commit(self) -> None:
+        """The block ended after a passed gate: bookkeeping is done, the step counts."""
+        session = self.session
+        session.page.enter(Phase.BLOCK_END)
+        self.recorder.write_block_end()
+        if session.faults.ordered:
+            session.faults.at("block_end")
+        session.tell(_BLOCK_ENDED)
+        session.groups.failed = ""
+        session.page.step = session.machine.step_count
+        self._batches += len(self._served)
+        self._served.clear()
+        self._replay.clear()
+        self._micro = 0
+        now_ns = time.monotonic_ns()
+        spent_ns = now_ns - self._committed_ns
+        computed_ns = session.groups.waits.take(spent_ns)
+        if session.faults.ordered:
+            session.faults.note_block_time()
+        if self._committed_ns:
+            session.page.count_step(spent_ns, computed_ns)
+        self._committed_ns = now_ns
+        if session.resumption_due and not session.must_turn:
+            session.resumption_due = False
+            tell_resumed(session, self.reports)
+        self._strays.committed()
+        self.proof.after_commit()
+
+    # ---- the end --------------------------------------------------------------------------------
+
+    def pass_empty_gate(self) -> bool:
+        """A gate after the last step, without an update: nobody leaves before all are there.
+
+        False when it was interrupted and something else may have to be served first.
+        """
+        session = self.session
+        session.groups.settle(place=Place.CLOSING)
+        retried, self._trailing = self._trailing, self._trailing or list(self._served)
+        self._served.clear()
+        self._replay.clear()
+        self.gate.passed = False
+        self._offer(self._place())
+        steps = session.steps_done
+        first = session.closed_gates == 0
+        session.page.loop_exit_step = steps
+        try:
+            if first:
+                self._redeliver(retried)
+            self.gate.reach(closed_gates=session.closed_gates + 1)
+            session.closed_gates += 1
+            session.tell(_BLOCK_ENDED)
+            session.page.step = session.machine.step_count
+            session.groups.settle(place=Place.CLOSING)
+            self._serve_to_the_last()
+        except StepInterrupted:
+            session.page.loop_exit_step = None
+            session.groups.settle(place=Place.OUTSIDE)
+            self.session.rewind_due = False
+            return False
+        except Released:
+            session.closed_gates = ALL_CLOSED
+        if first:
+            session.final_step = steps
+            self.proof.at_end(steps)
+        session.page.enter(Phase.DONE)
+        return True
+
+    def _redeliver(self, trailing: list[Served]) -> None:
+        """Join the loader's collectives for the batches that a replacement fetches before it leaves the loop."""
+        if self._cursor is None or not self._cursor.communicates:
+            return
+        with contextlib.suppress(StepInterrupted):  # the gate recovers
+            for served in trailing:
+                self._call_loader(self._cursor.deliver, served.batch, retry=True)
+        self.session.groups.settle(place=Place.CLOSING)
+
+    def _serve_to_the_last(self) -> None:
+        """A rank that has finished stays a source until those who copy from it are done."""
+        session = self.session
+        while session.must_turn or session.serving is not None:
+            if session.must_turn:
+                self.recover()
+            elif session.serving is not None:
+                self._offer(self._place())
+                self.exchange.await_copies()

@@ -1,0 +1,68 @@
+"""What this rank holds, told to the controller once: after two updates, when optimizer state exists.
+
+In a dry run (`keepstep replicas --ranks N script.py`) the rank then stands still until it is ended: no line
+of the script behind its second step is carried out.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TYPE_CHECKING
+
+from keepstep.core.events import FingerprintTaken, StateDescribed
+from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.recovery.promotion import tell_journal
+from keepstep.trainer.runtime import timeouts
+from keepstep.trainer.state import shard
+from keepstep.trainer.state.manifest import Manifest
+from keepstep.wire.shared_memory import Phase
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+FINGERPRINT_STEP = 2
+DRY_RUN_WAIT_S = 600.0
+
+
+def is_due(step: int, recovering: bool) -> bool:
+    """At FINGERPRINT_STEP all ranks tell; whoever replaced one later lets the job train on first."""
+    return step == FINGERPRINT_STEP or (step > FINGERPRINT_STEP and not recovering)
+
+
+def describe_state(session: Session, recorder: Recorder) -> None:
+    """Send the manifest and the whole journal, and at FINGERPRINT_STEP the digests: whoever comes later has nobody to compare with."""
+    assert session.rank is not None
+    tell_journal(session, whole=True)
+    protected, step = session.protected, session.machine.step_count
+    split = session.machine.shard != shard.shard_identity(protected.parameters())
+    replica_set = session.machine.shard if split else ""
+    manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
+    state_bytes = sum(tensor.nbytes for tensor in protected.tensors().values())
+    timeouts.measure(session, state_bytes, started_now=step == FINGERPRINT_STEP)
+    if step == FINGERPRINT_STEP:
+        parts = manifest.digests()
+        session.link.send(
+            FingerprintTaken(
+                worker=session.worker,
+                rank=session.rank,
+                step=step,
+                shard=session.machine.shard,
+                digest=manifest.trained_digest(),
+                parts=parts,
+            )
+        )
+    session.link.send(
+        StateDescribed(
+            worker=session.worker,
+            rank=session.rank,
+            step=step,
+            shard=session.machine.shard,
+            place=shard.describe(protected.parameters()),
+            parts=manifest.parts(),
+        )
+    )
+    if os.environ.get("KEEPSTEP_DRY_RUN") == "1":
+        session.page.enter(Phase.WAITING)
+        threading.Event().wait(DRY_RUN_WAIT_S)
+        session.leave("the dry run is over", status=0)

@@ -1,0 +1,1 @@
+"""Live migration of a rank, on the source and on the target."""

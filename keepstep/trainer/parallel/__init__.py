@@ -1,0 +1,1 @@
+"""Adapters for DDP, FSDP2, device meshes and pipeline schedules."""

@@ -1,0 +1,62 @@
+"""State that was registered as replicated but differs between ranks, exposed as one per-rank object."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from keepstep.core.replicas.comparison import list_names
+from keepstep.trainer.state import stateful
+from keepstep.trainer.state.optimizers import fits
+
+if TYPE_CHECKING:
+    from keepstep.trainer.state.registry import Protected
+
+DIVERGED = "state that differs between ranks"  # its name among the per-rank objects
+
+
+class Diverged:
+    """Saves and loads named tensors and objects of a `Protected`.
+
+    Attributes:
+        known: Every name that is known to differ.
+        names: Those of them that this object backs up.
+    """
+
+    def __init__(self, protected: Protected) -> None:
+        self._protected = protected
+        self.known: set[str] = set()
+        self.names: set[str] = set()
+
+    def add(self, names: Iterable[str]) -> None:
+        """Include these names in the rank's record from now on."""
+        self.names.update(names)
+        self.known |= self.names
+        if self.names:
+            self._protected.per_rank[DIVERGED] = self
+
+    def state_dict(self) -> dict[str, Any]:
+        tensors, objects = self._protected.tensors(), self._protected.objects()
+        return {
+            "tensors": {name: one for name, one in tensors.items() if name in self.names},
+            "objects": {name: stateful.take(one) for name, one in objects.items() if name in self.names},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        protected = self._protected
+        tensors, objects = protected.tensors(), protected.objects()
+        spec = {name: (str(one.dtype), tuple(one.shape)) for name, one in state["tensors"].items()}
+        if not all(name in tensors and fits(tensors[name], shape) for name, shape in spec.items()):
+            tensors = protected.ensure(protected.spec() | spec)
+        for name in spec.keys() & tensors.keys():
+            # Through .data, because a new version would count as a change made during the step.
+            tensors[name].data.copy_(state["tensors"][name])
+        for name in state["objects"].keys() & objects.keys():
+            stateful.give(objects[name], state["objects"][name])
+        saved = {*spec, *state["objects"]}
+        self.add(saved)
+        if missing := sorted(saved - tensors.keys() - objects.keys()):
+            protected.mark_inexact(
+                f"the replacement has not registered {list_names(missing)}: with init(symmetric=True), register it "
+                "on every rank"
+            )

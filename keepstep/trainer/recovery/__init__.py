@@ -1,0 +1,1 @@
+"""Reconnect after a failure, promote a spare and restore its state."""

@@ -1,0 +1,154 @@
+"""How a spare becomes a rank: it rehearses alone, is given a rank, and joins the generation.
+
+Warm: parked in init(), built as the rank it will play. Hot (init(symmetric=True)): built and
+rehearsed as some rank beforehand, and turned into another in place.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from keepstep.core.events import WorkerParked
+from keepstep.core.worker.events import CopyStarted
+from keepstep.errors import UsageError
+from keepstep.trainer.data.samplers import set_sampler_rank
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.distributed.replay_log import Journal
+from keepstep.trainer.parallel import resets
+from keepstep.trainer.parallel.rerank import Reranker
+from keepstep.trainer.parallel.wrappers import with_built
+from keepstep.trainer.runtime import priority
+from keepstep.trainer.runtime.rank_environment import exit_if_child_read_rank, set_rank_environment
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.trainer.state.tensors import storage_key
+from keepstep.wire.messages import WHOLE, JournalKept
+from keepstep.wire.shared_memory import Phase
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each look may ask every agent of the job
+
+
+def fetch_journal(session: Session, rank: int, *, whole: bool = False) -> Journal:
+    """The setup journal of `rank`; waits while its player is still setting up, or for its first steps (`whole`)."""
+    limit_s = timeout_s(session, "setup")
+    deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
+    while True:
+        answer = session.link.fetch("journal", rank, lineage=WHOLE if whole else "")
+        if answer.data is not None and ((journal := Journal.from_bytes(answer.data)).whole or not whole):
+            journal.fetch_whole = functools.partial(fetch_journal, session, rank, whole=True)
+            return journal
+        if time.monotonic() > deadline_s:
+            session.leave(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, LAST_POLL_S)
+
+
+def tell_journal(session: Session, *, whole: bool = False) -> None:
+    """The setup is over: hand over what this rank was told in it, and later that of its first steps, too (`whole`)."""
+    journal = session.groups.journal
+    if journal is None:
+        return  # this worker took its rank over: the journal is older than itself
+    if session.rehearsing or session.rank is None:
+        journal.setup_over = True
+        return
+    if not journal.setup_over:
+        state = {storage_key(tensor) for tensor in session.protected.whole_tensors().values()}
+        for text in journal.end_setup(state):
+            session.say(text)
+    journal.whole, journal.groups = whole, [group.key for group in session.groups]
+    journal.parameters = _names_of_parameters(session)
+    data = journal.to_bytes()
+    session.link.send(JournalKept(worker=session.worker, rank=session.rank, data=data, whole=whole))
+    if whole:
+        session.groups.journal = None
+
+
+def _names_of_parameters(session: Session) -> str:
+    """Equal where the ranks built the same model: the stages of a pipeline did not."""
+    return hashlib.blake2b(
+        "\n".join(sorted(session.protected.parameters())).encode(), digest_size=16
+    ).hexdigest()
+
+
+class Promotion:
+    """What a rehearsed spare does until, and when, it has a rank."""
+
+    def __init__(
+        self,
+        session: Session,
+        rehearsed_rank: int,
+        on_rank_change: Callable[[int, int], None] | None,
+        *,
+        symmetric: bool,
+    ):
+        self.symmetric = symmetric
+        self._session = session
+        self._rehearsed_rank = rehearsed_rank
+        self._on_rank_change = on_rank_change
+
+    def become_rank(self) -> bool:
+        """Park hot until a generation names this worker (at once when it is named), then join it.
+
+        False: it has become the rank whose living player it is to follow first.
+        """
+        session = self._session
+        modules = with_built(session.protected.modules.values())
+        resets.reset(modules)
+        reranker = Reranker(list(session.groups), modules)
+        if session.announced is None and session.prepare is None:
+            exit_if_child_read_rank(session)
+            session.page.enter(Phase.PARKED)
+            held = session.spare_check.held_bytes()
+            session.link.send(WorkerParked(worker=session.worker, readiness="hot", held_bytes=held))
+        generation = session.await_rank(symmetric=False)
+        if generation is None:
+            priority.step_back()
+            assert session.prepare is not None
+            if session.prepare.rank != self._rehearsed_rank:
+                self._change_rank(reranker, session.prepare.rank)
+            return False
+        priority.step_forward()
+        rank = generation.rank_of(session.worker)
+        assert rank is not None
+        if rank != self._rehearsed_rank:
+            self._change_rank(reranker, rank)
+            session.tell(CopyStarted())  # state that was copied ahead is another rank's
+        set_rank_environment(rank)
+        session.learn_shard()
+        session.groups.journal = None
+        session.groups.settle(solo=False, place=Place.OUTSIDE, poisoned=True)
+        session.rehearsing = False
+        session.join()
+        return True
+
+    def _change_rank(self, reranker: Reranker, rank: int) -> None:
+        old = self._rehearsed_rank
+        try:
+            reranker.check(old, rank)
+            reranker.apply(old, rank)
+            hooked = self._on_rank_change is not None
+            set_sampler_rank(reranker.samplers, old, rank, self._session.world_size, hooked=hooked)
+        except UsageError as error:
+            self._session.leave(f"built as rank {old}, it cannot become rank {rank}: {error}")
+        own = [group.key for group in self._session.groups]
+        expected = fetch_journal(self._session, rank)
+        if own != expected.groups:
+            self._session.leave(
+                f"built as rank {old} it has the groups {own}, rank {rank} has {expected.groups}: "
+                "init(symmetric=True) needs the same groups on every rank"
+            )
+        if _names_of_parameters(self._session) != expected.parameters:
+            self._session.leave(
+                f"built as rank {old} it has other parameters than rank {rank}: "
+                "init(symmetric=True) needs the same model on every rank, not the stages of a pipeline"
+            )
+        set_rank_environment(rank, provisional=True)
+        if self._on_rank_change is not None:
+            self._on_rank_change(old, rank)
+        self._rehearsed_rank = rank

@@ -1,0 +1,243 @@
+"""A rank's state on its way: offered by its twins at a step's boundary, received by a replacement.
+
+Between the boundary and the next update parameters and optimizer state stand still, so a source
+serves from another thread while it computes. A source with GPU state waits instead (`device_transfer`).
+What only the dead rank knew comes from its record.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ssl
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState, ServeState
+from keepstep.errors import ProtectionError
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.rank_state.fetch import fetch_record
+from keepstep.trainer.rank_state.gradients import fit_gradients, gradients_of
+from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.recovery import device_transfer
+from keepstep.trainer.recovery.manifests import manifest_of
+from keepstep.trainer.recovery.recovery import Copied
+from keepstep.trainer.replicas.checker import ReplicaChecker
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.trainer.state import serialization
+from keepstep.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
+from keepstep.transfer.pinned import Buffer
+from keepstep.transfer.staging import Landing
+from keepstep.wire.shared_memory import Phase
+from keepstep.wire.tls import TlsFiles
+
+if TYPE_CHECKING:
+    from keepstep.trainer.loop.loop import Loop
+    from keepstep.trainer.runtime.session import Session
+
+MAX_SOURCES = 8  # enough for a majority and to fill the target's link
+
+
+class StateExchange:
+    """Serves and receives state for one session."""
+
+    def __init__(self, session: Session, recorder: Recorder) -> None:
+        self._session = session
+        self._recorder = recorder
+        self.replicas = ReplicaChecker(session, recorder)
+        self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
+        self._server: StateServer | None = None
+        self._offered: str | None = None
+        self.offers = False  # whether there is anything to withdraw
+        self._tls = TlsFiles.from_environment()
+
+    def offer(self, action: ServeState, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+        """Let the named targets copy this worker's state, from now until the next update."""
+        session = self._session
+        lineage = action.verdict.lineage
+        if lineage is None or session.store is None:
+            raise ProtectionError("asked to serve state without a target")
+        with session.lock:
+            sources = session.machine.sources[:MAX_SOURCES]
+        if session.worker not in sources:
+            return
+        if self._server is None:
+            tls = None if self._tls is None else self._tls.server()
+            self._server = StateServer(
+                session.link.welcome.advertise,
+                session.identity.token,
+                tls=tls,
+                on_chunk=session.faults.as_source,
+            )
+        tensors = session.protected.tensors()
+        waits = any(tensor.is_cuda for tensor in tensors.values())
+        try:
+            if waits:
+                session.store.set(f"waits/{session.worker}", b"1")
+            session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
+            checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
+        except ProtectionError as error:
+            session.groups.poison(f"offering state: {error}")
+            return
+        manifest, buffers = manifest_of(
+            session,
+            cursor,
+            closed_gates,
+            tensors=self._standing(tensors, waits=waits),
+            extra={"gradients": self._recorder.gradients.matter, "replica": checked},
+            lineage=lineage.digest,
+        )
+        key = f"{session.generation_number}/{lineage.digest}"
+        self.withdraw()
+        self._server.offer(key, manifest, buffers)
+        self._offered, self.offers, self._targets = key, True, action.targets
+        if waits:
+            self._serve_and_wait(manifest, buffers)
+
+    def _serve_and_wait(self, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
+        """Waiting delays nobody: the step cannot end before the targets have computed it too."""
+        session = self._session
+        phase = session.page.phase
+        session.page.enter(Phase.WAITING)
+        try:
+            device_transfer.serve(session, self._targets, manifest, buffers)
+        except (ProtectionError, TransferError, TimeoutError) as error:
+            session.groups.poison(f"sending state: {error}")
+        finally:
+            assert self._server is not None and self._offered is not None
+            self._server.withdraw(self._offered)
+            session.page.enter(phase)
+
+    def _standing(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
+        """The tensors to offer. Unless this worker `waits`, those that its next step may change are copied."""
+        protected, recorder = self._session.protected, self._recorder
+        tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
+        buffers = tensors.keys() & protected.buffers().keys()
+        moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
+        if recorder.gradients.matter:
+            moving |= gradients_of(protected.parameters())
+        return tensors | {
+            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in moving.items()
+        }
+
+    def withdraw(self) -> None:
+        """The update is about to change everything: serve no longer."""
+        if self._offered is not None and self._server is not None:
+            self._server.withdraw(self._offered)
+            self._offered, self.offers, self._targets = None, False, ()
+
+    def await_copies(self) -> None:
+        """Wait until the targets hold their state (or something newer happens): for a source that ends, or may change it."""
+        session = self._session
+        targets, self._targets = self._targets, ()
+        try:
+            for target in targets:
+                assert session.store is not None
+                session.store.get_within(f"copied/{target}", timeout_s(session, "offer"))
+        except (ProtectionError, TimeoutError) as error:
+            session.say(f"worker {target} did not say that its copy is complete: {error}")
+            self.withdraw()  # the caller may now change the state
+
+    def receive(self, action: ReceiveState, loop: Loop) -> Copied:
+        """Take the state of the verdict's target. Raises what transfer and store raise."""
+        session = self._session
+        lineage, store = action.verdict.lineage, session.store
+        if lineage is None or store is None:
+            raise ProtectionError("asked to receive state without a target")
+        started_s = time.monotonic()
+        key = f"{session.generation_number}/{lineage.digest}"
+        token = session.identity.token
+        own = session.protected.tensors()  # while the sources still describe theirs
+        limit_s = timeout_s(session, "offer")
+        sources = self.replicas.choose_sources(store, action.sources[:MAX_SOURCES], lineage.step, limit_s)
+        addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
+        if not addresses:
+            raise ProtectionError("the verdict names no source")
+        first = next(iter(addresses.values()))
+        tls = None if self._tls is None else self._tls.client()
+        manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
+        session.tell(CopyStarted())
+        gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
+        nccl = device_transfer.uses_nccl(session)
+        waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
+        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own, gradients, waiting)
+        device_transfer.release_sources(session)
+        bit_exact = self._become(manifest, lineage.digest, loop)
+        session.tell(CopyCompleted())
+        session.page.step = session.machine.step_count  # its death is one at this step, not at its first
+        store.set(f"copied/{session.worker}", b"1")
+        return Copied(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
+
+    def _become(self, manifest: Manifest, lineage: str, loop: Loop) -> bool:
+        """Values and record: after this the worker is the rank. False without a fitting record."""
+        session = self._session
+        shared = serialization.from_bytes(manifest.values)
+        loop.recorder.forget()
+        for name in self.replicas.excluded - session.protected.others.keys():
+            shared["values"]["others"].pop(name, None)  # registered on the source only
+        take_values(session, loop.recorder, shared)
+        rank = session.rank
+        assert rank is not None
+        answer = fetch_record(session, rank, lineage)
+        if answer.data is None:
+            session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
+            session.protected.mark_inexact("its per-rank state was lost", once=True)
+            loop.stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
+            rng.restore(shared["rng"])
+            return False
+        record = loop.recorder.load(answer.data)
+        self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
+        loop.stand_at(manifest.step, record["cursor"], record["closed"], own=True)
+        rng.restore(record["rng"])
+        return True
+
+
+def copy_in_place(
+    session: Session,
+    sources: list[str],
+    key: str,
+    manifest: Manifest,
+    tls: ssl.SSLContext | None,
+    own: dict[str, torch.Tensor] | None = None,
+    gradients: dict[str, torch.Tensor] | None = None,
+    device_sources: Sequence[int] | None = None,
+) -> Received:
+    """Copy a state's tensors over this worker's own. Raises what transfer raises, and UsageError.
+
+    `own`: the protected tensors, where they are known already. `gradients`: where those go that the manifest names.
+    `device_sources`: in a recovery, the workers that can send over NCCL.
+    """
+    spec = {tensor.name: (tensor.dtype, tensor.shape) for tensor in manifest.tensors}
+    gradients = gradients or {}
+    state = {name: shape for name, shape in spec.items() if name not in gradients}
+    tensors = session.protected.ensure(state, own) | gradients
+    missing = [spec.name for spec in manifest.tensors if spec.name not in tensors]
+    if missing:
+        raise ProtectionError(f"this worker has no {missing[0]}: does the script build the same model?")
+    landing = Landing(tensors[spec.name] for spec in manifest.tensors)
+    filled: set[int] = set()
+    if device_sources is not None:
+        filled = device_transfer.fetch(session, device_sources, manifest, landing.views)
+    result = receive(
+        sources,
+        session.identity.token,
+        key,
+        manifest,
+        landing.views,
+        timeout_s(session, "copy"),
+        session.copying,
+        tls=tls,
+        on_chunk=lambda: session.faults.at("transfer_target"),
+        skip=filled,
+    )
+    landing.land()
+    return dataclasses.replace(result, bytes=manifest.state_bytes)
+
+
+def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
+    """What a source's manifest says of its state besides tensors."""
+    session.protected.load_values(shared["values"])
+    session.protected.modes.give(shared["modes"])
+    recorder.gradients.matter = shared["gradients"]

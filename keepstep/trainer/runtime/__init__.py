@@ -1,0 +1,1 @@
+"""The worker process: its session with the agent, its environment and its exit."""

@@ -1,0 +1,78 @@
+"""Checks of this rank on itself: what fails is told to the controller, which ends protection, never training.
+
+It does not know what a failing check means for the job: see `keepstep.core.recovery.protection`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
+from keepstep.core.recovery.protection import SCRIPT
+from keepstep.errors import UsageError
+
+# How often a check must have held in a row before it is believed again.
+HELD_BEFORE_PASSED = 10
+# Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
+LAST_REJECTED_STEP = 3
+
+
+class Checks:
+    """What fails at this moment. `send` takes the event for the controller, `say` one line for the log."""
+
+    def __init__(
+        self,
+        worker: int,
+        send: Callable[[SelfCheckFailed | SelfCheckPassed], object],
+        say: Callable[[str], None],
+    ) -> None:
+        self._worker = worker
+        self._send = send
+        self._say = say
+        self._held: dict[str, int] = {}  # check that fails -> how often it held since
+        self.on_disabled: Callable[[], None] = lambda: None
+
+    @property
+    def disabled(self) -> bool:
+        """Whether this worker has turned protection off for the rest of the job."""
+        return SCRIPT in self._held
+
+    def unsupported(self, reason: str, step: int) -> None:
+        """Handle something in the script that a recovery could not repeat: turn protection off.
+
+        Raises:
+            UsageError: Instead, if training has only just started.
+        """
+        if step <= LAST_REJECTED_STEP and not self.disabled:
+            raise UsageError(reason)
+        self.disable(reason, step)
+
+    def disable(self, reason: str, step: int) -> None:
+        """Turn protection off for every rank, for the rest of the job."""
+        self.failed(SCRIPT, reason, step)
+        self.on_disabled()
+
+    @property
+    def failing(self) -> bool:
+        return bool(self._held)
+
+    def failed(self, check: str, reason: str, step: int) -> None:
+        """Told once, until it passes."""
+        if check not in self._held:
+            self._say(f"not protected any more: {reason}")
+            self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))
+        self._held[check] = 0
+
+    def held(self, check: str) -> None:
+        """It held this time; call only while something fails."""
+        if check not in self._held:
+            return
+        self._held[check] += 1
+        if self._held[check] >= HELD_BEFORE_PASSED:
+            self._say(f"its {check} is kept again")
+            self.passed(check)
+
+    def passed(self, check: str) -> None:
+        """Clear a failed check at once."""
+        if self._held.pop(check, None) is not None:
+            self._send(SelfCheckPassed(worker=self._worker, check=check))

@@ -1,0 +1,78 @@
+"""Attribute an uncaught exception to the training script or to Keepstep, from its traceback."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Iterable
+from types import FrameType, TracebackType
+
+import torch
+
+# These run a call or an object of the script on its behalf: what they raise is raised without Keepstep too.
+_FORWARDING_MODULES = frozenset({"elastic", "work", "buckets", "nccl", "plain"})
+_FORWARDING_FUNCTIONS = frozenset(
+    {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
+)
+_DATA_LOADING_MODULES = ("keepstep.trainer.data.map_style", "keepstep.trainer.loaders")
+
+_KEEPSTEP = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_TORCH = os.path.dirname(torch.__file__) + os.sep
+_STDLIB = os.path.dirname(os.__file__) + os.sep
+
+
+def script_location(trace: TracebackType | None) -> str:
+    """The innermost frame outside Keepstep, PyTorch and the standard library, as file:line."""
+    return _first_script_frame(reversed(list(traceback.walk_tb(trace))))
+
+
+def caller_location() -> str:
+    """Like `script_location`, for the current call stack."""
+    return _first_script_frame(traceback.walk_stack(sys._getframe()))
+
+
+def _first_script_frame(frames: Iterable[tuple[FrameType, int]]) -> str:
+    for frame, line in frames:
+        if not _is_keepstep(frame) and not _is_dependency(frame):
+            return f"{frame.f_code.co_filename}:{line}"
+    return "?"
+
+
+def is_internal(error: BaseException) -> bool:
+    """Whether `error` was raised by Keepstep's own code, or by a library call that Keepstep made for itself."""
+    if not isinstance(error, Exception) or isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return False
+    ours = []  # below the script's innermost frame, innermost first
+    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if _is_keepstep(frame):
+            ours.append(frame)
+        elif not _is_dependency(frame):
+            break
+    if not ours or any(map(_loads_data, ours)):
+        return False
+    return (
+        _module(ours[0]).rpartition(".")[2] not in _FORWARDING_MODULES
+        and ours[0].f_code.co_name not in _FORWARDING_FUNCTIONS
+    )
+
+
+def _loads_data(frame: FrameType) -> bool:
+    """An error in a DataLoader worker is raised again without the dataset's frames."""
+    return _module(frame).startswith(_DATA_LOADING_MODULES)
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _is_keepstep(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith(_KEEPSTEP)
+
+
+def _is_dependency(frame: FrameType) -> bool:
+    path = frame.f_code.co_filename
+    if path.startswith((_TORCH, "<frozen ")):
+        return True
+    # site-packages may be inside the standard library's directory.
+    return path.startswith(_STDLIB) and _module(frame).partition(".")[0] in sys.stdlib_module_names

@@ -1,0 +1,203 @@
+"""Carries out ordered faults inside the worker, at exact places of a step (tests, `keepstep prove`).
+
+The vocabulary is `keepstep.core.faults`; KEEPSTEP_FAULTS holds a JSON list of them. Each fault
+happens once in a job: a marker in the run directory tells the replacement.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import random
+import signal
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.nn.modules.module import register_module_forward_hook
+from torch.overrides import TorchFunctionMode
+from torch.utils.hooks import RemovableHandle
+
+from keepstep.core.faults import (
+    CheckFault,
+    Fault,
+    fault_from_mapping,
+    is_check_fault,
+    parse_check_fault,
+    parse_fault,
+)
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
+BACKWARDS_BEFORE_FAULT = 2
+MISS_LIMIT_S = 30.0
+YIELD_LIMIT_S = 5.0
+
+
+def read_faults(text: str) -> list[Fault]:
+    """Parse KEEPSTEP_FAULTS: a JSON list of mappings or of texts such as "rank=2,step=7"."""
+    return [
+        parse_fault(entry) if isinstance(entry, str) else fault_from_mapping(entry)
+        for entry in json.loads(text or "[]")
+        if not (isinstance(entry, str) and is_check_fault(entry))
+    ]
+
+
+def read_check_faults(text: str) -> list[CheckFault]:
+    """Those of KEEPSTEP_FAULTS that make a spare's check fail."""
+    entries = json.loads(text or "[]")
+    return [parse_check_fault(e) for e in entries if isinstance(e, str) and is_check_fault(e)]
+
+
+class Faults:
+    """The faults ordered for this job, and the places where they strike."""
+
+    def __init__(self, faults: list[Fault], marks: Path, session: Session) -> None:
+        self._faults = list(enumerate(faults))
+        self.ordered = bool(faults)  # a step without faults looks here, and calls nothing
+        self._marks = marks
+        self._session = session
+        self._random = random.Random(os.environ.get("KEEPSTEP_FAULT_SEED", str(os.getpid())))
+        self._block_s = 0.01
+        self._block_began_s = 0.0
+        self._hooks: list[RemovableHandle] = []
+        self._update: _InUpdate | None = None
+
+    @classmethod
+    def from_environment(cls, session: Session) -> Faults:
+        """No KEEPSTEP_FAULTS: no faults, and no cost."""
+        faults = read_faults(os.environ.get("KEEPSTEP_FAULTS", ""))
+        return cls(faults, Path(session.identity.run_dir) / "faults", session)
+
+    def at(self, place: str) -> None:
+        """Strike when a fault is ordered for this rank, this step and this place."""
+        if not self.ordered:
+            return
+        for number, fault in self._due(at_target=place.startswith("transfer")):
+            if fault.at == place and fault.kind in SIGNALS:
+                self._strike(number, fault)
+
+    def as_source(self, chunks: int) -> None:
+        """A target was sent so many chunks of this rank's state. The first one comes from whoever is to die of it."""
+        if chunks:
+            self.at("transfer_source")
+            return
+        until_s = time.monotonic() + YIELD_LIMIT_S
+        for number, fault in self._faults if self._session.live else ():
+            due = fault.at == "transfer_source" and fault.step == self._session.machine.step_count
+            if due and fault.rank != self._session.rank:
+                while not self._mark(number).exists() and time.monotonic() < until_s:
+                    time.sleep(0.001)
+
+    def miss_gate(self) -> None:
+        """Where that is ordered: stand at the passed gate as if it were not, until the groups are cut."""
+        for number, fault in self._due():
+            if fault.kind == "miss" and self._claim(number):
+                until_s = time.monotonic() + MISS_LIMIT_S
+                while not self._session.groups.poisoned and time.monotonic() < until_s:
+                    time.sleep(0.001)
+
+    def begin_block(self) -> None:
+        """Arm the faults that strike in the middle of forward or backward, or at a random moment."""
+        self._block_began_s = time.monotonic()
+        for number, fault in self._due():
+            if fault.at == "random" and self._claim(number):
+                self._in_a_moment(fault, self._random.uniform(0.0, self._block_s))
+            elif fault.at == "forward":
+                self._on_forward(functools.partial(self._strike, number, fault))
+            elif fault.at == "backward":
+                self._in_backward(number, fault)
+
+    def begin_update(self) -> None:
+        """Arm the faults that strike while the optimizer works: it has changed some parameters, and others not."""
+        for number, fault in self._due():
+            if fault.at == "update":
+                self._update = _InUpdate(functools.partial(self._strike, number, fault))
+                self._update.__enter__()
+
+    def note_block_time(self) -> None:
+        """How long a block takes: a random fault strikes within it (a recovery is no block's time)."""
+        self._block_s = min(time.monotonic() - self._block_began_s, 2 * self._block_s)
+
+    def _due(self, *, at_target: bool = False) -> list[tuple[int, Fault]]:
+        """The faults for this rank and step; `at_target`: the step is the verdict's, not yet one's own."""
+        session = self._session
+        if not session.live:
+            return []
+        rank, step = session.rank, session.machine.step_count
+        verdict = session.machine.verdict
+        if at_target and verdict is not None and verdict.target is not None:
+            step = verdict.target
+        return [(n, f) for n, f in self._faults if f.rank == rank and f.step == step]
+
+    def _mark(self, number: int) -> Path:
+        return self._marks / f"{number}.done"
+
+    def _claim(self, number: int) -> bool:
+        self._marks.mkdir(parents=True, exist_ok=True)
+        try:
+            with open(self._mark(number), "x", encoding="ascii") as mark:
+                mark.write(f"{time.time():.6f} worker {self._session.worker}\n")
+        except FileExistsError:
+            return False
+        return True
+
+    def _strike(self, number: int, fault: Fault, *_: object) -> None:
+        if self._claim(number):
+            os.kill(os.getpid(), SIGNALS[fault.kind])
+
+    def _in_a_moment(self, fault: Fault, delay_s: float) -> None:
+        timer = threading.Timer(delay_s, os.kill, (os.getpid(), SIGNALS[fault.kind]))
+        timer.daemon = True
+        timer.start()
+
+    def _in_backward(self, number: int, fault: Fault) -> None:
+        """Strike when the gradient of the second tensor arrives. Hooks on tensors leave the graph alone."""
+        seen = 0
+
+        def arrived(_: torch.Tensor) -> None:
+            nonlocal seen
+            seen += 1
+            if seen == BACKWARDS_BEFORE_FAULT:
+                self._strike(number, fault)
+
+        def watch(output: object) -> None:
+            if isinstance(output, torch.Tensor) and output.requires_grad:
+                output.register_hook(arrived)
+
+        self._on_forward(watch)
+
+    def _on_forward(self, work: Callable[[object], None]) -> None:
+        """Call `work` with each module's output until the block ends."""
+        self._hooks.append(register_module_forward_hook(lambda module, inputs, output: work(output)))
+
+    def end_block(self) -> None:
+        """Take the hooks away again."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        if self._update is not None:  # the step was skipped: nothing was updated
+            self._update.__exit__(None, None, None)
+            self._update = None
+
+
+class _InUpdate(TorchFunctionMode):
+    """Calls `work` when an operation has written to a parameter (its name ends with one underscore)."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        super().__init__()
+        self._work = work
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        name = getattr(func, "__name__", "")
+        written = args[0] if args and name.endswith("_") and not name.endswith("__") else None
+        tensors = written if isinstance(written, (list, tuple)) else [written]
+        if any(isinstance(tensor, torch.Tensor) and tensor.requires_grad for tensor in tensors):
+            self._work()
+        return result

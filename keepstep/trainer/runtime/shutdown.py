@@ -1,0 +1,193 @@
+"""How a worker's process ends: whose fault it was, told to the agent before the process is gone."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import faulthandler
+import os
+import sys
+import traceback
+from types import TracebackType
+from typing import TYPE_CHECKING, NoReturn, TextIO
+
+from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRefused, WorkerFinished
+from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
+from keepstep.errors import REFUSED, ProtectionError, UsageError
+from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.runtime import error_classifier
+from keepstep.trainer.runtime.error_origin import is_internal
+from keepstep.trainer.runtime.error_origin import script_location as own_line
+from keepstep.trainer.runtime.exit_status import leave_status
+from keepstep.trainer.runtime.session import Released
+from keepstep.wire.signals import STACKS_SIGNAL
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+EXIT_USAGE = 2
+EXIT_REHEARSAL = 77
+EXIT_UNWOUND = UNWOUND_EXIT_CODE
+EXIT_HARDWARE = 79
+
+NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
+INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
+STDERR = 2  # whatever sys.stderr is by then
+
+
+def _register_stacks() -> TextIO | None:
+    """Where the agent finds the Python stacks of all threads. The signal is for a process that does not answer."""
+    path = os.environ.get("KEEPSTEP_STACKS")
+    if not path:
+        return None
+    file = open(path, "w", encoding="utf-8")  # noqa: SIM115 - faulthandler writes to it until the end
+    faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)
+    return file
+
+
+def _trace_crashes() -> None:
+    """A fatal signal leaves a traceback on stderr, as an exception does; a script's own faulthandler stays as it is."""
+    if not faulthandler.is_enabled():
+        faulthandler.enable(file=STDERR)
+
+
+def decides_on_rubbish(session: Session) -> bool:
+    """Whether what the script has computed last is void: an end that it draws from that is none."""
+    groups = session.groups
+    return session.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
+
+
+class Ends:
+    """Installed once per session: an exception hook and an exit hook."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._failed = False
+        self._older_hook = sys.excepthook
+        sys.excepthook = self._on_exception
+        atexit.register(self._on_exit)
+        self._stacks = _register_stacks()
+        _trace_crashes()
+        leave_status(session.identity.page_path)
+
+    def dump_stacks(self) -> None:
+        """Write down where every thread stands: evidence. Whoever calls holds the interpreter, so nobody moves."""
+        if self._stacks is not None:
+            faulthandler.dump_traceback(self._stacks, all_threads=True)
+
+    def _on_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        # torch's own hook, which calls this one, holds stderr back; a process that ends here must not lose it.
+        with contextlib.redirect_stderr(sys.__stderr__):
+            self._tell(kind, error, trace)
+
+    def _tell(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        self._failed = True
+        session = self._session
+        if isinstance(error, Released):
+            self._failed = False
+            return
+        if isinstance(error, UsageError):
+            self._refused(error, trace)
+            return
+        groups = session.groups
+        if (
+            groups.place is Place.SETUP
+            and session.live
+            and not groups.observing
+            and (failure := error_classifier.lost_peer(error))
+        ):
+            groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
+            session.strand()
+        self._older_hook(kind, error, trace)
+        hardware = error_classifier.is_hardware(error)
+        internal = not hardware and not session.groups.failed and is_internal(error)
+        if internal and not isinstance(error, ProtectionError):
+            session.say(INTERNAL)
+        sys.stderr.flush()
+        sys.stdout.flush()
+        if session.rehearsing or session.rank is None:
+            # A spare that fails alone is replaced; the training goes on without it.
+            session.leave("the rehearsal failed", status=EXIT_REHEARSAL)
+        if session.groups.failed:
+            session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_UNWOUND)
+        if session.groups.poisoned or session.rewind_due:
+            reason = (
+                "Keepstep failed during a recovery"
+                if internal
+                else "user code outside a step choked on a poisoned step"
+            )
+            session.leave(reason, status=EXIT_UNWOUND)
+        self._report(error, hardware=hardware, internal=internal)
+
+    def device_failed(self, error: Exception) -> NoReturn:
+        """Exit from any thread, because this process can no longer use its GPU."""
+        session = self._session
+        reason = "the GPU is unusable: " + str(error).partition("\n")[0]
+        if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
+            session.leave(f"{reason} (after a failed collective)", status=EXIT_UNWOUND)
+        self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
+        session.leave(reason, status=1)
+
+    def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
+        session = self._session
+        session.link.deliver(
+            ScriptFailed(
+                worker=session.worker,
+                summary=f"{type(error).__name__}: {error}"[:1000],
+                traceback="".join(traceback.format_exception(error))[-60_000:],
+                hardware=hardware,
+                internal=internal,
+                step=session.page.step,
+                published=session.page.published,
+            )
+        )
+        if hardware:
+            session.end_now(EXIT_HARDWARE)
+
+    def _refused(self, error: UsageError, trace: TracebackType | None) -> None:
+        text = f"{own_line(trace)}: {error}"
+        sys.stderr.write(f"{REFUSED}{text}\n")
+        sys.stderr.flush()
+        sys.stdout.flush()
+        self._session.link.deliver(UsageRefused(worker=self._session.worker, message=text))
+        self._session.end_now(EXIT_USAGE)
+
+    def _ended_early(self) -> None:
+        """The script ends before its loop has: by `sys.exit`, or by its last line. Python tells nobody with which status."""
+        session = self._session
+        if decides_on_rubbish(session):
+            session.leave("the script ended itself over a step that is void", status=EXIT_UNWOUND)
+        if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
+            session.say(NO_LOOP)
+        session.link.deliver(
+            ScriptEnded(
+                worker=session.worker,
+                step=session.page.step,
+                published=session.page.published,
+            )
+        )
+
+    def _on_exit(self) -> None:
+        session = self._session
+        if not (self._failed or session.closed_gates or session.released) and session.live:
+            self._ended_early()
+        if not self._failed and session.closed_gates:
+            session.page.finished_step = session.final_step
+            session.link.send(
+                WorkerFinished(
+                    worker=session.worker, step=session.final_step, generation=session.generation_number
+                )
+            )
+        # gloo's threads must not outlive the interpreter's teardown.
+        with session.lock:
+            fabric = session.fabric
+        if fabric is not None:
+            fabric.cut()
+            fabric.wait_aborted()
+        session.groups.drain()
+        session.groups.detach()
+        if isinstance(fabric, NcclFabric):
+            fabric.groups.clear()

@@ -1,0 +1,122 @@
+"""Start the script in a worker that has no rank yet, and wait for one if it is needed before `keepstep.init()`.
+
+A Python script runs until it reads a rank variable (see `rank_environment`). The reads of any other program cannot
+be intercepted, so it starts only when the rank is known. This module must not import torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import sys
+import time
+from typing import NoReturn
+
+from keepstep.core.actions import Announce, Prepare, Release
+from keepstep.core.events import WorkerParked
+from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.errors import WireError
+from keepstep.trainer import forkserver
+from keepstep.trainer.runtime import local_rank
+from keepstep.trainer.runtime.agent_client import HANDSHAKE_TIMEOUT_S, Identity
+from keepstep.trainer.runtime.rank_environment import guard_rank_variables, set_rank_environment
+from keepstep.wire import codec, framing
+from keepstep.wire.messages import Fenced, Welcome
+from keepstep.wire.shared_memory import Page, Phase
+
+EXIT_FENCED = 73
+EXIT_ORPHANED = 74
+RECONNECT_S = 0.2
+
+
+class _RankWaiter:
+    """A temporary control connection. The agent repeats the assignment on the one that `init()` opens later."""
+
+    def __init__(self) -> None:
+        self._identity = Identity.from_environment()
+        self._page = Page.open(self._identity.page_path)
+        self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
+        self._welcomed = False
+
+    def wait(self) -> int:
+        self._page.enter(Phase.PARKED)
+        lost_s = time.monotonic()
+        while (rank := self._listen()) is None:
+            if self._welcomed:
+                self._welcomed, lost_s = False, time.monotonic()
+            if time.monotonic() - lost_s > self._orphan_timeout_s:
+                self._exit(f"no agent for {self._orphan_timeout_s:.0f} s", EXIT_ORPHANED)
+            time.sleep(RECONNECT_S)
+        self._page.enter(Phase.SETUP)
+        self._page.close()
+        return rank
+
+    def _listen(self) -> int | None:
+        """The assigned rank; None if the connection ends first."""
+        worker = self._identity.worker
+        with contextlib.suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as agent:
+            agent.settimeout(HANDSHAKE_TIMEOUT_S)
+            agent.connect(self._identity.socket_path)
+            framing.send_frame(agent, codec.encode(self._identity.hello("control")))
+            while (frame := framing.recv_frame(agent)) is not None:
+                match codec.decode(frame):
+                    case Welcome(orphan_timeout_s=timeout_s):
+                        self._welcomed, self._orphan_timeout_s = True, timeout_s
+                        parked = WorkerParked(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
+                        framing.send_frame(agent, codec.encode(parked))
+                        agent.settimeout(None)
+                    case Announce(generation=generation) if worker in generation.members:
+                        return generation.rank_of(worker)
+                    case Prepare(rank=rank):
+                        return rank
+                    case Release():
+                        self._exit("the job has finished", 0)
+                    case Fenced(reason=reason):
+                        self._exit(reason, EXIT_FENCED)
+        return None
+
+    def _exit(self, reason: str, status: int) -> NoReturn:
+        print(f"keepstep: spare worker {self._identity.worker} exits: {reason}", file=sys.stderr, flush=True)
+        self._page.exit_status = status
+        os._exit(status)
+
+
+def wait_for_rank() -> int:
+    """Report this worker as a spare and block until it has a rank. Exits the process if it will never get one."""
+    print("keepstep: the rank is needed before keepstep.init(): waiting for one", file=sys.stderr, flush=True)
+    return _RankWaiter().wait()
+
+
+def _python_arguments(command: list[str]) -> list[str] | None:
+    """The arguments if this interpreter can run the command itself; None for any other program."""
+    program = os.path.abspath(shutil.which(command[0]) or "")
+    # The directory identifies the virtual environment, whose interpreter is only a link.
+    if os.path.dirname(program) != os.path.dirname(sys.executable) or not os.path.samefile(
+        program, sys.executable
+    ):
+        return None
+    words = command[2:] if command[1:2] == ["-u"] else command[1:]
+    runnable = words and (not words[0].startswith("-") or (words[0] in ("-m", "-c") and len(words) > 1))
+    return words if runnable else None
+
+
+def main() -> None:
+    """Run the command in `sys.argv[1:]`."""
+    command = sys.argv[1:]
+    if (arguments := _python_arguments(command)) is not None:
+        with contextlib.suppress(OSError):  # only affects what `ps` shows
+            forkserver.show_as(command, os.environ)
+        guard_rank_variables(wait_for_rank)
+        forkserver.run([command[0], "-u", *arguments])
+        return
+    # Wrapper scripts often derive CUDA_VISIBLE_DEVICES or a CPU binding from LOCAL_RANK.
+    guard_rank_variables(wait_for_rank, keep_local_rank=bool(local_rank.cuda_devices()))
+    rank = wait_for_rank()
+    set_rank_environment(rank)
+    os.environ["KEEPSTEP_FIXED_RANK"] = str(rank)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would keep that
+        signal.signal(number, signal.SIG_DFL)
+    os.execvp(command[0], command)

@@ -1,0 +1,1 @@
+"""Register, describe, serialize and restore the objects passed to `Run.protect`."""

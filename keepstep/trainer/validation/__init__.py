@@ -1,0 +1,1 @@
+"""Detect training code that recovery does not support."""

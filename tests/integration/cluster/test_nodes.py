@@ -1,0 +1,229 @@
+"""Jobs over several nodes: nodes that die, stand still or are cut off; each run equals the undisturbed one."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from keepstep.client.step_reports import kill_to_next_new_step_s
+from tests.integration.jobs import DDP, HOT, HSDP, TP, ask_while_training, ending, keepstep, reference
+from tests.integration.nodes import Cluster, assert_ended_well, cluster, permit
+
+PACE = (*HOT, "--step-s", "0.02")
+QUICK_S = 10.0
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "victim"),
+    [((*DDP, *PACE), "node1"), ((*ending(HSDP, 48), *PACE), "node0")],
+    ids=["ddp", "hsdp"],
+)
+def test_a_killed_node_is_replaced_bit_for_bit(
+    references: Path, tmp_path: Path, arguments: tuple[str, ...], victim: str
+) -> None:
+    """node0 plays rank 0 and holds the store of the generation."""
+    undisturbed = reference(references, arguments, 4)
+    with cluster(tmp_path, arguments, spares=2, permitted=6) as job:
+        job.wait_for_spares(["hot", "hot"])
+        permit(tmp_path, 1000)
+        job.wait_for_step(10)
+        node = job.nodes[victim]
+        killed_s = node.kill(node.processes())
+        assert_ended_well(job, undisturbed)
+        reports = job.reports()
+        (incident,) = job.ledger("incident_closed")
+    ranks = [victim["rank"] for victim in incident["victims"]]
+    assert ranks == ([0, 1] if victim == "node0" else [2, 3])
+    took = [kill_to_next_new_step_s(reports, rank, killed_s) for rank in ranks]
+    print("node loss to the next new step:", took)
+    # The survivors' word, not a deadline, settled it. On a quiet machine: benchmarks/recovery.py.
+    assert "its agent's connection broke, and " in incident["reason"]
+    assert all(one is not None and one < QUICK_S for one in took), took
+
+
+def test_a_node_whose_kernel_alone_still_answers_is_replaced(references: Path, tmp_path: Path) -> None:
+    undisturbed = reference(references, DDP, 4)
+    with cluster(tmp_path, (*DDP, *PACE), spares=2, permitted=6) as job:
+        job.wait_for_spares(["hot", "hot"])
+        permit(tmp_path, 60)
+        job.wait_for_step(10)
+        job.nodes["node0"].stop()
+        job.wait_until(lambda: job.ledger("incident_closed"), 55, "the recovery", poll_s=0.5)
+        job.nodes["node0"].go_on()
+        permit(tmp_path, 1000)
+        assert_ended_well(job, undisturbed)
+        assert "has said nothing, and no step was finished" in job.ledger("incident_closed")[0]["reason"]
+
+
+def test_observing_a_lost_node_is_named_and_what_would_be_done_is_not_done(tmp_path: Path) -> None:
+    observing = ("--mode", "observe")
+    with cluster(tmp_path, (*DDP, *PACE), ranks_per_node=1, spares=1, permitted=6, options=observing) as job:
+        job.wait_for_spares(["hot"])
+        permit(tmp_path, 1000)
+        job.wait_for_step(10)
+        lost = job.node_of_rank(1)
+        lost.kill(lost.processes())
+        assert job.wait_for_exit() != 0, "as without Keepstep"
+        shown = keepstep("incidents", "show", "1", "--run", str(job.run.path))
+        assert len(job.ledger("generation")) == 1
+    assert f"node {lost.name} is lost" in shown or f"lost with node {lost.name}" in shown, shown
+    assert "would append generation 1 and promote worker" in shown and "observed only" in shown, shown
+    assert_survivor_is_told_of(job, "node1" if lost.name == "node0" else "node0", tmp_path)
+
+
+def assert_survivor_is_told_of(job: Cluster, survivor: str, folder: Path) -> None:
+    """The job has ended in its incident, and no node is left: what the survivor knew lies with the controller."""
+    shutil.rmtree(job.nodes[survivor].folder)
+    archive = folder / "bundle.tar.gz"
+    told = keepstep("incidents", "bundle", "1", "--run", str(job.run.path), "--out", str(archive))
+    assert survivor in told.partition("evidence from ")[2].splitlines()[0].split(", "), told
+    with tarfile.open(archive) as tar:
+        files = {entry.name: tar.extractfile(entry) for entry in tar}
+        tails = [
+            file.read() for name, file in files.items() if name.endswith("stderr.tail") and file is not None
+        ]
+    assert any(b"Traceback" in tail for tail in tails), list(files)
+    told = keepstep("logs", "--run", str(job.run.path))
+    assert "Traceback" in told and f"of {survivor}" in told and "only the last lines are here" in told, told
+
+
+def test_with_nodes_as_the_unit_ranks_leave_a_node_together(references: Path, tmp_path: Path) -> None:
+    """Each node has two halves of every layer. First one of its ranks dies and the other moves along; their new node is
+    drained, and the one after that told to end.
+    """
+    undisturbed = reference(references, TP, 4)
+    with cluster(tmp_path, (*TP, *PACE), spares=2, permitted=6, options=("--replace-unit", "node")) as job:
+        job.wait_for_spares(["hot", "hot"])
+        job.wait_for_step(5)  # before step 2 is published a death starts all again
+        job.nodes["node1"].workers()[2].kill()
+        permit(tmp_path, 20)  # now: on a busy machine these steps were over before the kill
+        job.wait_for_step(19)
+        assert {job.node_of_rank(rank).name for rank in (2, 3)} == {"spare0"}
+        job.wait_for_spares(["hot", "hot"])  # new ones, on the slots that are free now
+
+        drain = ("drain", "spare0", "--reason", "a fan")
+        code, said = ask_while_training(job.run.path, tmp_path / "permit", 20, *drain)
+        assert code == 0, said
+        assert {job.node_of_rank(rank).name for rank in (2, 3)} == {"node1"}
+        code, said = ask_while_training(job.run.path, tmp_path / "permit", 60, "undrain", "spare0")
+        assert (code, said) == (0, "spare0 may be used again\n")
+        job.wait_for_spares(["hot", "hot"])
+
+        permit(tmp_path, 1000)
+        agent = job.nodes["node1"].agent
+        assert agent is not None
+        agent.process.send_signal(signal.SIGTERM)
+        job.wait_until(lambda: agent.exit_code is not None, 60.0, "the agent to leave")
+        assert agent.exit_code == 0, agent.said
+        assert "has left the job after SIGTERM, its ranks play elsewhere" in agent.said
+        assert_ended_well(job, undisturbed, incidents=3)
+        died, *moves = job.ledger("incident_closed")
+        ranks = [body["ranks"] for body in job.ledger("generation")]
+    assert (died["cause"], died["resolution"]) == ("death", "rebuilt")
+    assert "(a fan)" in moves[0]["reason"]
+    for moved in moves:
+        assert (moved["cause"], moved["resolution"]) == ("migration", "moved")
+        assert moved["steps_recomputed"] == 0
+    assert ranks[0] == [0, 1, 2, 3] and ranks[1][:2] == ranks[-1][:2] == [0, 1]
+    assert set(ranks[1][2:]) == {4, 5} and set(ranks[-1][2:]) == {8, 9}
+
+
+def test_no_load_no_long_save_and_no_standing_controller_raises_an_alarm(
+    references: Path, tmp_path: Path
+) -> None:
+    undisturbed = reference(references, DDP, 4)
+    with cluster(tmp_path, (*DDP, *PACE, "--save-s", "30"), spares=2, permitted=6) as job:
+        job.wait_for_spares(["hot", "hot"])
+        started = workers_started(job)
+        doctor_finds_nothing(job)
+
+        job.signal_controller(signal.SIGSTOP)
+        permit(tmp_path, 20)
+        job.wait_for_step(19)
+        time.sleep(5.0)  # the length of the standstill is what is tested
+        job.signal_controller(signal.SIGCONT)
+
+        with saturated_cores():
+            permit(tmp_path, 75)
+            job.wait_for_step(74)
+
+        permit(tmp_path, 1000)
+        assert_ended_well(job, undisturbed, incidents=0)
+        # A spare that is given up costs no incident, only another worker in its place.
+        assert workers_started(job) == started and len(started) == 6
+        assert "is lost" not in job.controller.said and "is suspected" not in job.controller.said
+        steps = job.reports().lines[0]
+    saved_s = next(b.time_s - a.time_s for a, b in pairwise(steps) if b.step == 80)
+    assert saved_s > 30.0
+
+
+def workers_started(job: Cluster) -> list[int]:
+    """The numbers of all workers that there ever were, spares among them."""
+    return [note["worker"] for note in job.ledger("note") if note["about"] == "worker"]
+
+
+@contextlib.contextmanager
+def saturated_cores() -> Iterator[None]:
+    """Two busy processes for each core."""
+    busy = [
+        subprocess.Popen([sys.executable, "-S", "-c", "while True: pass"])
+        for _ in range(2 * (os.cpu_count() or 1))
+    ]
+    try:
+        yield
+    finally:
+        for process in busy:
+            process.kill()
+            process.wait()
+
+
+def doctor_finds_nothing(job: Cluster) -> None:
+    """`keepstep doctor --join`, asked from outside: the controller, its clock and the links of all nodes."""
+    command = ["doctor", "--join", job.url, "--token-file", str(job.token_file), "--json"]
+    told = subprocess.run(
+        [sys.executable, "-m", "keepstep", *command],
+        cwd=job.folder,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    found = {check["name"]: check for check in json.loads(told.stdout)["checks"]}
+    assert f"serves job {job.job}" in found[f"controller {job.url.removeprefix('http://')}"]["found"]
+    assert found["clock"]["outcome"] == found["clocks of nodes"]["outcome"] == "ok", told.stdout
+    assert found["clocks of nodes"]["found"].startswith("3 nodes")
+    assert found["network"]["outcome"] == "ok" and "3 of 3 links" in found["network"]["found"], told.stdout
+
+
+def test_when_every_rank_is_stopped_the_last_copy_is_waited_for(references: Path, tmp_path: Path) -> None:
+    undisturbed = reference(references, DDP, 2)
+    with cluster(tmp_path, (*DDP, *PACE), nodes=1, spares=1, permitted=6) as job:
+        job.wait_for_spares(["hot"])
+        job.wait_until(
+            lambda: any(note["about"] == "state" for note in job.ledger("note")), 30, "who has copies of what"
+        )
+        permit(tmp_path, 1000)
+        job.wait_for_step(10)
+        workers = job.nodes["node0"].workers()
+        for worker in (0, 1):
+            workers[worker].suspend()
+        job.wait_until(lambda: "nobody else has its state" in job.controller.said, 30, "the last copy")
+        said = re.search(r"rank \d: worker (\d) is stopped.*kill -CONT (\d+) on node0", job.controller.said)
+        assert said is not None, job.controller.said
+        assert workers[int(said.group(1))].pid == int(said.group(2))
+        os.kill(int(said.group(2)), signal.SIGCONT)
+        assert_ended_well(job, undisturbed)

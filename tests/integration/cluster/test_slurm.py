@@ -1,0 +1,88 @@
+"""On a full cluster with more jobs waiting, a rank that has nowhere to go takes a machine from a low-priority Slurm job."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from keepstep.client.step_reports import ReportReader, kill_to_next_new_step_s
+from keepstep.monitor.source import Place
+from keepstep.monitor.sources.slurm import SlurmSource
+from tests.integration.jobs import DDP, HOT, reference
+from tests.integration.nodes import assert_ended_well, cluster, permit
+from tests.integration.slurm import NODES, Slurm, missing, slurm
+from tests.support.needs import needs
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+SUBMIT = [
+    "sbatch",
+    "--parsable",
+    "--partition",
+    "scav",
+    "--nodes",
+    "1",
+    "--exclusive",
+    "--output",
+    "/dev/null",
+]
+
+
+def filled(lab: Slurm) -> tuple[list[str], str]:
+    """A job on every node, the youngest of which would not be queued again, and one that waits for a machine."""
+    running = [lab.run(*SUBMIT, "--wrap", "sleep 300") for _ in range(NODES - 1)]
+    running.append(lab.run(*SUBMIT, "--no-requeue", "--wrap", "sleep 300"))
+    waiting = lab.run(*SUBMIT, "--wrap", "sleep 300")
+    deadline_s = time.monotonic() + 30
+    while not all(lab.state(job).startswith("RUNNING") for job in running):
+        assert time.monotonic() < deadline_s, [lab.state(job) for job in running]
+        time.sleep(0.05)
+    assert lab.state(waiting).startswith("PENDING")
+    return running, waiting
+
+
+@needs("slurmctld", not missing(), missing())
+def test_a_lost_rank_plays_on_a_machine_that_a_job_was_sent_back_from(
+    references: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arguments = (*DDP, *HOT, "--step-s", "0.02")
+    undisturbed = reference(references, arguments, 2)
+    (tmp_path / "job").mkdir()
+    with slurm(tmp_path / "slurm") as lab:
+        monkeypatch.setenv("SLURM_CONF", lab.environment["SLURM_CONF"])
+        running, waiting = filled(lab)
+        *others, lent, _ = running
+        options = ("--slurm-borrow", "scav", "--slurm-partition", "train")
+        with cluster(
+            tmp_path / "job",
+            arguments,
+            ranks_per_node=1,
+            spare_nodes=0,
+            permitted=6,
+            options=options,
+            environment=lab.environment,
+        ) as job:
+            job.wait_for_step(5)
+            killed_s = job.nodes["node1"].kill()
+            permit(tmp_path / "job", 20)
+            borrowed = job.add("borrowed-1", slots=1, start=False)  # for its reports: Slurm starts its agent
+            borrowed.reader = ReportReader(job.run.path / "borrowed-1")
+            job.wait_for_step(19)
+            assert lab.state(waiting).startswith("PENDING"), "the machine went to the rank, not to who waited"
+            permit(tmp_path / "job", 1000)
+            assert_ended_well(job, undisturbed)
+            print("kill to the next new step:", kill_to_next_new_step_s(job.reports(), 1, killed_s))
+            taken = [note for note in job.ledger("note") if note.get("about") == "borrow"]
+            over = [note for note in job.ledger("note") if note.get("about") == "borrow_over"]
+        stages = [note["stage"] for note in taken]
+        assert stages[:2] == ["asked", "taking"] and stages[-1] in ("taking", "here")
+        assert {note["lent_job"] for note in taken[1:]} == {lent}, "the last one that may be queued again"
+        assert over == [{"about": "borrow_over", "number": 1, "detail": ""}]
+        assert all(lab.state(other).startswith("RUNNING") for other in others), "nobody else was disturbed"
+        assert "Priority=0" not in lab.run("scontrol", "--oneliner", "show", "job", lent), "it may run again"
+        # While there is a Slurm: what its health source reads of a node that somebody drains.
+        lab.run("scontrol", "update", "nodename=n6", "state=drain", "reason=fan 2 stands still")
+        [seen] = SlurmSource(Place("any"), "n6").poll(0.0)
+        assert seen.severity == "warn" and seen.detail.endswith("DRAIN: fan 2 stands still")

@@ -1,0 +1,47 @@
+"""README's quick start, as it stands there: the script, a kill, and what the commands then say."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.jobs import run_job
+
+README = Path(__file__).resolve().parents[3] / "README.md"
+STEPS = 16
+
+
+def told(*command: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "keepstep", *command],
+        stdout=subprocess.PIPE,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+    return done.stdout
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(150)
+def test_the_quick_start_trains_through_a_kill_and_can_be_looked_at(tmp_path: Path) -> None:
+    [script] = re.findall(
+        r"^```python\n(.*?)^```", README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
+    )
+    assert "epochs=50)" in script
+    path = tmp_path / "train.py"
+    path.write_text(script.replace("epochs=50)", "epochs=1)"))
+    run_dir = tmp_path / "run"
+    options = ["--tee", "3"]
+    job = run_job(run_dir, [str(path)], ranks=2, spares=1, faults=["rank=1,step=7"], options=options)
+    assert job.status == 0, job.output + job.worker_log()
+    # With --tee 3 every rank's words are on the console, with who said them.
+    said = set(re.findall(r"\[rank (\d) \| worker (\d) \| gen 1\] the last loss is \d", job.output))
+    assert said == {("0", "0"), ("1", "2")}, job.output
+    status = told("status", str(run_dir))
+    assert f"finished  step {STEPS}  generation 1\n" in status and "finished after" in status
+    assert "SIGKILL" in told("incidents", "show", "1", "--run", str(run_dir))

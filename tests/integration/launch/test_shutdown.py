@@ -1,0 +1,106 @@
+"""What the job's exit code says when a rank dies after the last step: training is complete, its own work is not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.jobs import run_job
+
+# After the loop the victim kills itself; the other rank is still busy then, or has left already.
+SCRIPT = """
+import os, signal, sys, time, torch, keepstep
+victim, others_stay_s, own_s = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
+run = keepstep.init()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+run.protect(model=model, optimizer=optimizer)
+for step in run.steps(until=6):
+    with step:
+        model(torch.ones(2, 4)).sum().backward(); optimizer.step(); optimizer.zero_grad()
+if run.rank == victim:
+    time.sleep(own_s)
+    os.kill(os.getpid(), signal.SIGKILL)
+time.sleep(others_stay_s)
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize(
+    ("victim", "others_stay_s", "own_s"),
+    [
+        pytest.param(1, 3.0, 0.0, id="the others are busy"),
+        pytest.param(0, 0.0, 2.0, id="the others have left"),
+    ],
+)
+def test_a_death_after_the_loop_is_told_and_is_no_success(
+    tmp_path: Path, victim: int, others_stay_s: float, own_s: float
+) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    job = run_job(
+        tmp_path / "run", [str(script), str(victim), str(others_stay_s), str(own_s)], ranks=2, spares=1
+    )
+    assert job.status == 137, job.output
+    assert "training is complete, all 6 steps are committed on every rank, but " in job.output
+    assert (
+        f"rank {victim} (worker {job.ledger('generation')[0]['ranks'][victim]}) was ended by SIGKILL in what the script does after its loop"
+        in job.output
+    )
+    assert "run.finish()" in job.output
+    assert [body["resolution"] for body in job.ledger("incident_closed")] == ["after_training"] * bool(
+        others_stay_s
+    )
+
+
+EARLY = """
+import os, pathlib, signal, sys, torch, keepstep
+from keepstep.errors import UsageError
+from keepstep.wire.shared_memory import Page
+run = keepstep.init()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+seen = {"last": -1}
+run.protect(model=model, optimizer=optimizer, seen=seen)
+def say_phase(work):
+    print(work, "in phase", Page.open(os.environ["KEEPSTEP_PAGE"]).phase.name, flush=True)
+run.on_promote(lambda rank: say_phase("promoted"))
+for step in run.steps(until=1000):
+    with step:
+        model(torch.ones(2, 4)).sum().backward()
+        seen["last"] = step.number
+        optimizer.step(); optimizer.zero_grad()
+    if step.number == 6:
+        break
+def save():
+    mark = pathlib.Path(sys.argv[1])
+    if not mark.exists():
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    say_phase("saving")
+    try:
+        torch.distributed.barrier()  # the other rank would never answer
+    except UsageError as error:
+        print("refused:", error, flush=True)
+    print("saved after step", seen["last"], flush=True)
+run.finish(save)
+"""
+
+
+@pytest.mark.integration
+def test_a_loop_that_is_left_by_break_ends_well_and_what_comes_after_it_is_protected(tmp_path: Path) -> None:
+    """Rank 0 dies in its last work. Its replacement serves no step that the others have not: it does that work."""
+    script = tmp_path / "script.py"
+    script.write_text(EARLY)
+    job = run_job(tmp_path / "run", [str(script), str(tmp_path / "mark")], ranks=2, spares=1)
+    assert job.status == 0, job.output + job.worker_log()
+    assert job.output.count("saved after step 6") == 1
+    # What the agent judges by: in these phases the script may be silent for long, and the others wait for it.
+    assert "promoted in phase BETWEEN" in job.output and "saving in phase ASIDE" in job.output, job.output
+    assert job.output.count("refused: barrier in the work of run.finish(): only rank 0 does it") == 1, (
+        job.output
+    )
+    assert {rank: final.step for rank, final in job.reports.finals.items()} == {0: 7, 1: 7}
+    assert len({final.digest for final in job.reports.finals.values()}) == 1

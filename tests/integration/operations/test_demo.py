@@ -1,0 +1,101 @@
+"""`keepstep demo` as a newcomer starts it, only shorter; and what is left when a command that starts jobs is stopped."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
+FEW_STEPS = "20"
+PNG = b"\x89PNG\r\n\x1a\n"
+LIMIT_S = 400
+# By what a process of a job is known: torchrun and Keepstep both set the one for what they start, and the other is what
+# --preload forks workers from, in a session of its own.
+WORKER, FORK_SERVER = "LOCAL_RANK", "keepstep.trainer.forkserver"
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(LIMIT_S + 30)
+def test_the_demo_kills_a_rank_and_proves_that_nothing_was_lost(tmp_path: Path) -> None:
+    result = tmp_path / "result.json"
+    demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS]
+    done = subprocess.run(
+        [*demo, "--json", str(result), "--out", str(tmp_path / "demos")],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    found = json.loads(result.read_text())
+    assert list(found) == [
+        *("identical", "steps", "committed_steps_lost", "recomputed_steps"),
+        *("kill_to_next_new_step_s", "phases_s"),
+    ]
+    assert found["identical"] is True and found["steps"] == int(FEW_STEPS)
+    assert found["committed_steps_lost"] == 0 and found["recomputed_steps"] <= 1
+    assert 0 < found["kill_to_next_new_step_s"] < 60
+    assert list(found["phases_s"]) == ["detect", "decide", "connect", "vote", "transfer", "resume"]
+    (folder,) = (tmp_path / "demos").iterdir()
+    chart = folder / "loss.png"
+    assert chart.read_bytes().startswith(PNG) and chart.stat().st_size > 10_000
+    for part in ("SIGKILL sent to rank", "the incident", "Identical", f"chart: {chart}"):
+        assert part in done.stdout.replace("\n", ""), done.stdout
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize(
+    ("command", "until"),
+    [
+        pytest.param([BENCHMARKS / "recovery.py", "--quick"], FORK_SERVER, id="its first process"),
+        pytest.param([BENCHMARKS / "overhead.py", "--quick"], WORKER, id="overhead"),
+        pytest.param(["-m", "keepstep", "demo", "--steps", FEW_STEPS], WORKER, id="demo, forked"),
+    ],
+)
+def test_a_stopped_command_leaves_no_process_of_its_jobs(
+    command: list[str | Path], until: str, tmp_path: Path
+) -> None:
+    """SIGTERM, as soon as there is one."""
+    with subprocess.Popen(
+        [sys.executable, *command],
+        cwd=tmp_path,
+        env={
+            **os.environ,
+            "TMPDIR": str(tmp_path),
+            "KEEPSTEP_PRELOAD": "",
+            "TEST_NURSERY": "",
+        },  # a real family
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+    ) as stopped:
+        family: set[psutil.Process] = set()
+        deadline_s = time.monotonic() + 60
+        try:
+            while not any(is_known_by(until, process) for process in family):
+                assert time.monotonic() < deadline_s, "no process of the first job"
+                time.sleep(0.1)
+                family.update(psutil.Process(stopped.pid).children(recursive=True))
+            family.update(psutil.Process(stopped.pid).children(recursive=True))
+        finally:
+            stopped.send_signal(signal.SIGTERM)
+        _, said = stopped.communicate(timeout=60)
+    assert stopped.returncode == 128 + signal.SIGTERM, said.decode()
+    assert b"Traceback" not in said, said.decode()
+    _, alive = psutil.wait_procs(family, timeout=10)
+    assert not alive, f"still there: {[process.cmdline() for process in alive]}"
+
+
+def is_known_by(mark: str, process: psutil.Process) -> bool:
+    try:
+        return mark in process.environ() or mark in process.cmdline()
+    except psutil.Error:
+        return False

@@ -1,0 +1,93 @@
+"""What real scripts do besides forward, backward and update outlives kills and a move, or it is said that it does not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.jobs import SCRIPT, ask_while_training, assert_identical, reference, run_job
+from tests.integration.migrating import moving
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+# Three ranks: a sum of two is the same in any order, and a half is exact.
+RANKS = {"modules": 3, "gradients": 3, "turns": 2, "loaders": 2, "compiled": 2, "sharded": 4}
+# No spare rehearses as rank 0, so each has to change its rank. The first victim's twins have done all but the update.
+FAULTS = ("rank=0,step=9,at=gate", "rank=0,step=13,at=after_gate")
+
+
+@pytest.mark.parametrize("habits", RANKS)
+def test_two_kills_and_a_move_change_no_bit(habits: str, references: Path, tmp_path: Path) -> None:
+    arguments, ranks = (str(SCRIPT.with_name("habits.py")), habits), RANKS[habits]
+    undisturbed = reference(references, arguments, ranks)
+    with moving(tmp_path, arguments, ranks=ranks, spares=1, faults=FAULTS) as job:
+        job.ready("hot")
+        for held in (12, 16):
+            job.permit.write_text(str(held))
+            job.ready("hot", held=held)
+        code, said = ask_while_training(job.run_dir, job.permit, held, "migrate", "--rank", "0")
+        assert code == 0, said
+        job.free()
+        ended = job.finish()
+    assert_identical(undisturbed, ended)
+    assert len(ended.ledger("generation")) == 4, ended.output
+    assert ended.output.count("saved the model") == ended.output.count("closed the tracker") == 1
+
+
+HEAD = """
+import os, signal, torch, keepstep
+run = keepstep.init()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+run.protect(model=model, optimizer=optimizer)
+for step in run.steps(until=10):
+"""
+BLOCK = """
+    with step:
+        loss = model(torch.ones(2, 4)).square().sum()
+        loss.backward(); run.report(loss=loss.item()); optimizer.step(); optimizer.zero_grad()
+"""
+SWAPPED = """
+    with step.aside():
+        model.module.weight.data.mul_(0.5)
+        torch.distributed.barrier()
+        if run.rank == 1 and step.number == 7 and not os.path.exists(os.environ.get("MARK", "/")):
+            os.mkdir(os.environ["MARK"])
+            os.kill(os.getpid(), signal.SIGKILL)
+        torch.distributed.barrier()
+        model.module.weight.data.mul_(2)
+"""
+ONE_MORE_GROUP = """
+    if step.number == 5:
+        optimizer.add_param_group({"params": [torch.zeros(1, requires_grad=True)]})
+"""
+
+
+def test_nobody_trains_on_with_weights_that_a_broken_aside_has_left_behind(
+    references: Path, tmp_path: Path
+) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(HEAD + SWAPPED + BLOCK)
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, env={"MARK": str(tmp_path / "mark")})
+    assert_identical(reference(references, [str(script)], 2), job)
+    assert "model.module.weight is not what it was when the lost step began" in job.output
+    assert job.ledger("incident_closed")[0]["steps_lost"] > 0
+
+
+def test_a_parameter_group_that_is_added_later_ends_protection_and_not_training(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(HEAD + ONE_MORE_GROUP + BLOCK)
+    job = run_job(tmp_path / "run", [str(script)], ranks=1)
+    assert job.status == 0, job.output
+    assert "protection off: rank 0: worker 0: its optimizers hold other parameters" in job.output
+
+
+@pytest.mark.parametrize("guard", ["True", "run.live"])
+def test_replacement_warns_if_its_warm_up_ran_an_unguarded_aside(guard: str, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(f"{HEAD}    with step.aside():\n        if {guard}: print('saved'){BLOCK}")
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=["rank=0,step=5,at=backward"])
+    assert job.status == 0, job.output
+    assert ("did not check run.live" in job.worker_log()) == (guard == "True")

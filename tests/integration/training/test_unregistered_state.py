@@ -1,0 +1,99 @@
+"""Real jobs warn about unregistered state, and the fixes that the warnings suggest make recovery exact."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from keepstep.ledger.incidents import incidents_of
+from tests.integration.jobs import assert_identical, run_job
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+KILL = ["rank=1,step=5,at=backward"]
+SETUP = """
+import itertools, time
+import numpy, torch
+import keepstep
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (torch.full((8,), position / 100 + run.rank) for position in itertools.count())
+
+class Curriculum:
+    def __init__(self): self.level = 0
+    def state_dict(self): return {"level": self.level}
+    def load_state_dict(self, state): self.level = state["level"]
+
+def train(x):
+    global started
+    curriculum.level += 1
+    loss = model(x + noise.random() * curriculum.level).square().mean()
+    loss.backward()
+    run.report(loss=loss.item())
+    optimizer.step()
+    optimizer.zero_grad()
+    elapsed, started = time.time() - started, time.time()
+
+run = keepstep.init()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+optimizer = torch.optim.AdamW(model.parameters())
+run.protect(model=model, optimizer=optimizer)
+loader = torch.utils.data.DataLoader(Stream(), batch_size=4)
+noise, curriculum, upcoming, started = numpy.random.default_rng(run.rank), Curriculum(), torch.randn(8), time.time()
+"""
+UNREGISTERED = """
+batches = iter(loader)
+for step in run.steps(until=10):
+    with step:
+        x, upcoming = upcoming, torch.randn(8)
+        train(x + next(batches))
+"""
+FIXED = """
+state = {"upcoming": upcoming}
+run.protect(per_rank={"state": state, "noise": noise, "curriculum": curriculum})
+for step in run.steps(loader, until=10):
+    with step as batch:
+        x, state["upcoming"] = state["upcoming"], torch.randn(8)
+        train(x + batch)
+"""
+
+
+def test_warning_names_each_value_and_the_incident_is_inexact(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(SETUP + UNREGISTERED)
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=KILL)
+    assert job.status == 0, job.output
+    named = set(re.findall(r"`(\S+)` carries state", job.output))
+    assert named == {"batches", "upcoming", "noise", "curriculum.level"}, job.output
+    assert [incident["bit_exact"] for incident in incidents_of(job.run_dir)] == [False]
+
+
+def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(SETUP + FIXED)
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=KILL)
+    assert_identical(run_job(tmp_path / "baseline", [str(script)], ranks=2), job)
+    assert not re.search("carries state|cannot check", job.worker_log())
+    assert [incident["bit_exact"] for incident in incidents_of(job.run_dir)] == [True]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "digits.py",
+        "gpt.py --steps 6 --parallel hsdp",
+        "checkpoints.py --steps 6",
+        "tensorboard_logging.py --steps 6",
+    ],
+)
+def test_examples_cause_no_warning(line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    name, *arguments = line.split()
+    job = run_job(tmp_path / "run", [str(EXAMPLES / name), *arguments], ranks=4 if "hsdp" in line else 1)
+    assert job.status == 0, job.output
+    assert not re.search("carries state|cannot check", job.worker_log()), job.worker_log()

@@ -1,0 +1,29 @@
+"""A test that lacks something is skipped where that may be, and fails where it was to be there."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.disks import tiny_disk
+from tests.support.needs import lacking, needs
+
+
+def test_what_was_to_be_there_is_not_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_TEST_NEEDS", "iproute2 nftables")
+    with pytest.raises(pytest.fail.Exception, match="no `nft` here; but KEEPSTEP_TEST_NEEDS names nftables"):
+        lacking("nftables", "no `nft` here")
+    with pytest.raises(pytest.skip.Exception, match="no Chromium"):
+        lacking("chromium", "no Chromium")
+    assert needs("iproute2", None, "no ip").args == (False,)
+    assert needs("chromium", None, "no Chromium").args == (True,)
+    assert needs("chromium", "/usr/bin/chromium", "no Chromium").args == (False,)
+
+
+def test_a_disk_that_was_to_be_there_is_not_skipped(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PATH", "")  # nothing mounts
+    monkeypatch.setenv("KEEPSTEP_TEST_NEEDS", "mount")
+    with pytest.raises(pytest.fail.Exception, match="cannot mount"), tiny_disk(tmp_path / "promised", "64k"):
+        pass
+    monkeypatch.delenv("KEEPSTEP_TEST_NEEDS")
+    with pytest.raises(pytest.skip.Exception, match="cannot mount"), tiny_disk(tmp_path / "lacking", "64k"):
+        pass

@@ -1,0 +1,75 @@
+"""How often a node reports its workers' steps.
+
+What is read of a worker's processes, from real ones.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from keepstep.agent.watchdog.sampler import FIRST_STEPS, LOOK_S, Pace, Vitals, kin_cpu_s
+
+
+def reports_s(progress_s: float, until_s: float) -> list[float]:
+    """When a node reports that takes a step each second from second 100 on, and looks every LOOK_S."""
+    pace, times, told = Pace(), [], 0
+    pace.progress_s = progress_s
+    for look in range(round(until_s / LOOK_S)):
+        now_s = look * LOOK_S
+        if pace.is_due(100 + now_s, told) and int(now_s) > told:
+            told = int(now_s)
+            times.append(now_s)
+    return times
+
+
+def test_few_nodes_tell_each_step_at_once() -> None:
+    assert [round(at_s, 1) for at_s in reports_s(LOOK_S, 20)] == list(range(1, 20))
+
+
+def test_of_a_large_fleet_each_tells_the_first_steps_at_once_and_later_ones_when_no_other_does() -> None:
+    fleet = [reports_s(5.0, 65) for _ in range(200)]
+    for times in fleet:
+        assert [round(at_s, 1) for at_s in times[:FIRST_STEPS]] == [1, 2, 3]
+        assert len(times) == FIRST_STEPS + 12 or len(times) == FIRST_STEPS + 13
+    in_a_second = [sum(int(at_s) == second for times in fleet for at_s in times) for second in range(10, 60)]
+    assert max(in_a_second) < 2 * 200 / 5, "they are spread"
+
+
+@pytest.mark.parametrize(("progress_s", "interval_s"), [(0.2, 2.0), (1.0, 6.0), (5.0, 30.0), (50.0, 60.0)])
+def test_how_long_steps_took_is_told_more_seldom_still_but_once_in_a_minute(
+    progress_s: float, interval_s: float
+) -> None:
+    vitals = Vitals(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
+    vitals.keep_pace(progress_s)
+    assert vitals._timings.interval_s == interval_s
+
+
+BURN = "import time\nwhile time.process_time() < 0.3: pass"
+
+
+def test_of_a_worker_that_waits_the_work_of_its_children_is_seen_running_and_ended() -> None:
+    """A first child ends, a second one goes on; the worker itself only waits."""
+    script = f"""
+import subprocess, sys
+subprocess.run([sys.executable, "-c", {BURN!r}])
+print("ended", flush=True)
+subprocess.run([sys.executable, "-c", "while True: pass"])
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", script], start_new_session=True, stdout=subprocess.PIPE
+    ) as worker:
+        try:
+            assert worker.stdout is not None and worker.stdout.readline() == b"ended\n"
+            ended_s = kin_cpu_s({worker.pid})[worker.pid]
+            assert ended_s >= 0.2
+            deadline_s = time.monotonic() + 30
+            while kin_cpu_s({worker.pid})[worker.pid] < ended_s + 0.2:
+                assert time.monotonic() < deadline_s
+                time.sleep(0.02)
+        finally:
+            subprocess.run(["pkill", "-KILL", "-s", str(worker.pid)], check=True)

@@ -1,0 +1,43 @@
+"""What an agent tells of its ranks' own time in a step: windows that move on, and nothing before a clock has told."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from keepstep.agent.watchdog.timings import INTERVAL_S, Timings
+from keepstep.core.events import ComputeTimed
+from keepstep.wire.shared_memory import Page
+
+
+def test_windows_of_a_young_worker_share_no_step_and_those_of_an_old_one_have_a_hundred(
+    tmp_path: Path,
+) -> None:
+    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
+        worker: Any = SimpleNamespace(number=5, slot=1, page=page)
+        timings, told = Timings("n0", {5: 3}.get), []
+        for number in range(1, 11):
+            for _ in range(30):
+                page.count_step(spent_ns=60_000_000, computed_ns=50_000_000 + number)
+            seen = timings.news([worker], number * INTERVAL_S)
+            assert seen is not None
+            told += seen.timed
+            assert timings.news([worker], (number + 0.5) * INTERVAL_S) is None, "too soon"
+        assert timings.news([worker], 100.0) is None, "no step has ended since"
+    assert [(one.steps, one.window) for one in told[:4]] == [(30, 20), (60, 30), (90, 45), (120, 60)]
+    assert told[1].steps - told[1].window >= told[0].steps
+    assert told[-1] == ComputeTimed(
+        rank=3, slot=1, steps=300, window=100, compute_s=0.050000009, scatter_s=told[-1].scatter_s
+    )
+
+
+def test_spares_and_ranks_whose_gpu_has_not_told_yet_are_not_told_of(tmp_path: Path) -> None:
+    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
+        worker: Any = SimpleNamespace(number=5, slot=1, page=page)
+        for _ in range(30):
+            page.count_step(spent_ns=60_000_000, computed_ns=0)
+        assert Timings("n0", {5: 3}.get).news([worker], 10.0) is None
+        for _ in range(100):
+            page.count_step(spent_ns=60_000_000, computed_ns=1)
+        assert Timings("n0", lambda worker: None).news([worker], 10.0) is None

@@ -1,0 +1,193 @@
+"""`keepstep logs`: moments as people write them, lines as they are shown, mistakes in one line."""
+
+from __future__ import annotations
+
+import datetime
+import json
+from pathlib import Path
+
+import pytest
+
+from keepstep.agent.logs.reader import Batch, Line
+from keepstep.cli.commands.logs import parse_since, shown
+from keepstep.cli.main import run
+from keepstep.client import log_follower
+from keepstep.client.job import NoAnswer
+from keepstep.client.logs import Story, Stream
+from keepstep.errors import UsageError
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import Ledger
+
+NOW_S = datetime.datetime(2026, 11, 30, 14, 30).timestamp()
+
+
+@pytest.mark.parametrize(
+    ("text", "before_s"),
+    [
+        ("30s", 30),
+        ("10m", 600),
+        ("2h", 7200),
+        ("1d", 86400),
+        ("14:00", 1800),
+        ("15:00", 84600),
+        ("2026-11-30T14:29:30", 30),
+    ],
+)
+def test_moments_are_read(text: str, before_s: float) -> None:
+    assert parse_since(text, NOW_S) == int((NOW_S - before_s) * 1e9)
+
+
+@pytest.mark.parametrize("text", ["", "yesterday", "10", "25:00", "-5m"])
+def test_what_is_no_moment_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="--since"):
+        parse_since(text, NOW_S)
+
+
+def test_a_line_says_when_and_who() -> None:
+    at = int(NOW_S * 1e9) + 250_000_000
+    assert shown(Line(at, 7, "stdout", "loss 1", 2, 1)) == "14:30:00.250 [rank 2 | worker 7 | gen 1] loss 1"
+    assert shown(Line(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
+    assert shown(Line(at, 7, "", "worker 7 ended", note=True)) == "14:30:00.250 --- worker 7 ended ---"
+
+
+def test_several_nodes_are_merged_by_time() -> None:
+    story = Story([source(0, [1, 4, 5]), source(1, [2, 3, 6])])
+    assert [line.text for line in story.lines()] == list("123456")
+
+
+def source(worker: int, *batches: list[int] | None) -> Stream:
+    """A node whose logs hold these lines, by their times; None: it does not answer."""
+    answers = iter(batches)
+
+    def read(cursors: dict[str, int]) -> Batch:
+        if (times := next(answers)) is None:
+            raise NoAnswer("it is gone")
+        lines = [Line(time, worker, "stdout", str(time)) for time in times]
+        return Batch(lines, {f"{worker}.stdout": max(times, default=0)}, False)
+
+    return Stream("n", read)
+
+
+def test_nodes_that_share_a_run_directory_tell_each_line_once() -> None:
+    story = Story([source(0, [1, 2], [3, 4], None), source(0, [1, 2, 3], [4], [5, 6])])
+    assert [line.text for line in story.lines()] == list("12")
+    assert story.cursors() == {"0.stdout": 2}, "the other node has read on to line 3"
+    assert [line.text for line in story.lines()] == list("34")
+    assert [line.text for line in story.lines()] == list("56"), (
+        "the other one goes on for a node that is gone"
+    )
+
+
+@pytest.fixture
+def run_dir(tmp_path: Path) -> Path:
+    with Ledger(tmp_path / "ledger.sqlite") as ledger:
+        ledger.append("job", {"job": "j", "world_size": 2})
+        ledger.append("generation", {"number": 0, "ranks": [0, 1]})
+        for worker in (0, 1):
+            ledger.append("note", {"about": "worker", "worker": worker, "node": "n0", "slot": worker})
+        ledger.append("end", {"exit_code": 0, "reason": "done"})
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "worker-0.stdout").write_text("hello\nlast line")
+    return tmp_path
+
+
+def test_a_finished_job_is_shown_to_its_last_line_and_a_follower_ends(
+    run_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for arguments in (["logs", str(run_dir)], ["logs", "-f", "--run", str(run_dir)]):
+        assert run(arguments) == 0
+        assert [line[13:] for line in capsys.readouterr().out.splitlines()] == [
+            "[worker 0] hello",
+            "[worker 0] last line",
+        ]
+
+
+def test_logs_of_other_nodes_are_said_to_lie_there(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Of all that ever had a worker, not only of those that played a rank at the end."""
+    with Ledger(run_dir / "ledger.sqlite") as ledger:
+        for worker in (2, 3):
+            ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
+    assert run(["logs", str(run_dir)]) == 0
+    told = capsys.readouterr()
+    assert "hello" in told.out
+    assert "without n2, n3, " in told.err and told.err.count("\n") == 1
+    assert run(["logs", str(run_dir), "--node", "n3"]) == 0
+    assert "without n3, " in capsys.readouterr().err
+
+
+def test_of_nodes_that_are_gone_the_last_lines_are_shown_and_said_to_be_no_more(
+    run_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Ledger(run_dir / "ledger.sqlite") as ledger:
+        for worker in (2, 3):
+            ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
+    lines = [Line(int(at * 1e9), 2, "stdout", f"at {at}", 1, 0, "n2").to_list() for at in (NOW_S, NOW_S + 60)]
+    RunDirectory(run_dir).last_lines_of("n2").write_text(json.dumps(lines))
+    for follow in ([], ["-f"]):
+        assert run(["logs", *follow, "--run", str(run_dir)]) == 0
+        told = capsys.readouterr()
+        assert told.out.count("[rank 1 | worker 2 | gen 0] at ") == 2 and "hello" in told.out
+        partly, wholly = told.err.splitlines()
+        assert "of n2 only the last lines are here" in partly and "without n3, " in wholly
+    for options, count in (
+        (["--rank", "0"], 0),
+        (["--rank", "1"], 2),
+        (["--since", "2026-11-30T14:30:30"], 1),
+    ):
+        assert run(["logs", *options, "--run", str(run_dir)]) == 0
+        assert capsys.readouterr().out.count("worker 2") == count
+    assert run(["logs", "--node", "n3", "--run", str(run_dir)]) == 0
+    told = capsys.readouterr()
+    assert "worker 2" not in told.out and "n2" not in told.err
+
+
+@pytest.fixture
+def node_dir(tmp_path: Path) -> Path:
+    """What an agent leaves behind where no controller runs."""
+    logs = tmp_path / "keepstep-runs" / "j" / "logs"
+    logs.mkdir(parents=True)
+    (logs / "worker-4.stdout").write_text("of node n1\n")
+    roles = [{"event": "starts", "node": "n1"}, {"event": "plays", "rank": 1, "generation": 0}]
+    (logs / "worker-4.roles").write_text("".join(json.dumps({"time_ns": 1, **role}) + "\n" for role in roles))
+    return logs.parent
+
+
+def test_a_node_s_own_run_directory_shows_its_logs(
+    node_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(node_dir.parent.parent)
+    for arguments in ([str(node_dir)], ["--run", str(node_dir)], [], ["--rank", "1", "--node", "n1"]):
+        assert run(["logs", *arguments]) == 0
+        told = capsys.readouterr()
+        assert told.out.endswith("of node n1\n") and not told.err
+    for arguments, said in (
+        (["--rank", "2"], "no logs of rank 2"),
+        (["--node", "n0"], "no logs of node n0, only those of n1"),
+        (["-f"], "keepstep logs -f --join"),
+    ):
+        assert run(["logs", *arguments]) == 2
+        told = capsys.readouterr()
+        assert said in told.err and told.err.count("\n") == 1 and not told.out
+
+
+def test_a_follower_gives_up_on_a_job_that_went_with_its_controller(
+    run_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (run_dir / "ledger.sqlite").unlink()
+    with Ledger(run_dir / "ledger.sqlite") as ledger:
+        ledger.append("job", {"job": "j", "world_size": 2})
+    monkeypatch.setattr(log_follower, "NOTHING_LEFT_LIMIT_S", 0.0)
+    assert run(["logs", "-f", str(run_dir)]) == 1
+    told = capsys.readouterr()
+    assert "hello" in told.out
+    away, gone = told.err.splitlines()
+    assert "the controller is away" in away and "no end was written" in gone
+
+
+def test_ranks_and_nodes_that_the_job_does_not_have_are_refused(
+    run_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for arguments, said in ((["--rank", "2"], "there is no rank 2"), (["--node", "x"], "there is no node x")):
+        assert run(["logs", str(run_dir), *arguments]) == 2
+        told = capsys.readouterr().err
+        assert said in told and told.count("\n") == 1

@@ -1,0 +1,121 @@
+"""What a controller leaves to another node: the same job comes out of it, whatever settings there are."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+
+from keepstep.agent.control.failover import ENTRIES, ESTATE
+from keepstep.config.failover_state import kit_of, read_estate
+from keepstep.config.options import RunOptions, choose
+from keepstep.errors import UsageError
+from keepstep.launcher import failover
+from keepstep.launcher.head import _spec
+from keepstep.ledger.store import Entry, Ledger, restore
+
+# What belongs to a place, or is a secret of it; `job_named`: there it is always named.
+OF_THE_PLACE = {"run_dir", "bind", "endpoint", "trust", "node", "node_rank", "job_named", "estate"}
+OF_THE_PLACE |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
+
+
+def options_of(folder: Path) -> RunOptions:
+    (folder / "policy.toml").write_text(
+        'dry_run = true\nspares_per_hour = 7\n[[rule]]\nname = "own"\naction = "drain"\nkind = "xid"\n'
+    )
+    given = {
+        "nnodes": "3",
+        "nproc_per_node": "2",
+        "spares": "5",
+        "replace_unit": "node",
+        "mode": "observe",
+        "spare_timeout": "7",
+        "spare_check": "8",
+        "spare_memory": "9GiB",
+        "fill_grace": "10",
+        "slurm_borrow": "low",
+        "slurm_partition": "p",
+        "shutdown_timeout": "11",
+        "max_restarts": "12",
+        "hang_timeout": "14min",
+        "replica_check_steps": "15",
+        "timeouts": "members=30min,switch=90",
+        "state_transport": "tcp",
+        "signals_to_handle": "SIGALRM",
+        "takeover_timeout": "13",
+        "record_limit": "1MiB",
+        "record_ack": "0.5",
+        "preload": "torch",
+        "tee": "3",
+        "redirects": "1",
+        "open_metrics": "yes",
+        "webhook": "https://example.org/hook",
+        "job": "big",
+        "policy": str(folder / "policy.toml"),
+        "log_dir": str(folder / "run"),
+    }
+    return choose(
+        given,
+        script="train.py",
+        args=("--lr", "1"),
+        launch="script",
+        both=False,
+        environ={"KEEPSTEP_JOB_TOKEN": "a-token-of-these-tests"},
+        directory=folder,
+        controller_only=True,
+    )
+
+
+def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path) -> None:
+    options = options_of(tmp_path)
+    default = choose(
+        {},
+        script="x",
+        args=(),
+        launch="module",
+        both=False,
+        environ={},
+        directory=tmp_path,
+        controller_only=True,
+    )
+    place = tmp_path / "there"
+    place.mkdir()
+    token = place / "token"
+    token.touch(mode=0o600)
+    token.write_text("a-token-of-these-tests")
+    left = {
+        "kit": kit_of(options, _spec(options), 29400),
+        "seat": "b",
+        "term": 2,
+        "seats": ["(controller)", "a", "b"],
+    }
+    (place / ESTATE).write_text(json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0}))
+    found = failover._options(read_estate(place), place)
+    for field in dataclasses.fields(RunOptions):
+        if field.name not in OF_THE_PLACE:
+            mine, theirs = getattr(options, field.name), getattr(found, field.name)
+            assert theirs == mine != getattr(default, field.name), field.name
+
+
+def test_a_folder_without_an_estate_is_refused_in_one_line(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="holds no job that this node could go on with"):
+        read_estate(tmp_path)
+    (tmp_path / ESTATE).write_text('{"kit": 3}')
+    with pytest.raises(UsageError, match="holds no job"):
+        read_estate(tmp_path)
+
+
+def test_a_ledger_that_is_made_of_a_copy_is_the_same_ledger(tmp_path: Path) -> None:
+    for name in ("one", "other"):
+        (tmp_path / name).mkdir()
+    with Ledger(tmp_path / "one" / "ledger.sqlite") as one:
+        lines = [json.dumps(dataclasses.astuple(one.append("note", {"n": n}))) for n in range(3)]
+        head = one.head
+    restore(tmp_path / "other" / "ledger.sqlite", [Entry(*json.loads(line)) for line in lines])
+    with Ledger(tmp_path / "other" / "ledger.sqlite") as other:
+        assert other.head == head and other.verify().flaw is None
+        other.append("note", {"n": 3})
+        assert other.verify().entries == 4
+    assert ENTRIES.endswith("jsonl")

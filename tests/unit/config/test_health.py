@@ -1,0 +1,49 @@
+"""The settings of health sources: the page's own example is read, every source is built of it, mistakes are named."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from keepstep.config.health import choose_sources
+from keepstep.config.settings import SOURCES
+from keepstep.errors import UsageError
+from keepstep.launcher.health_sources import CLASSES, watch_of
+
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
+
+
+def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    [example] = [
+        text for text in re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL) if "[sources" in text
+    ]
+    (tmp_path / "keepstep.toml").write_text(example)
+    options = choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    watch = watch_of(options, "n0", 2, tmp_path, lambda text, level: None)
+    assert watch is not None
+    sources = {runner.source.name: vars(runner.source) for runner in watch._runners}
+    assert tuple(sources) == SOURCES == tuple(CLASSES)
+    assert {found["_place"].visible for found in sources.values()} == {("4", "5")}
+    assert str(sources["kernel"]["_path"]) == "/var/log/kern.log"
+    assert sources["prometheus"]["_where"] == "http://localhost:9400/metrics"
+    assert "node_edac_uncorrectable_errors" in sources["prometheus"]["_metrics"]
+    assert str(sources["infiniband"]["_root"]) == "/host/sys/class/infiniband"
+    assert sources["slurm"]["_node"] == sources["kubernetes"]["_node"] == "n17"
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("[sources.prometheus]\nurl = 'localhost:9400'", "url in .sources.prometheus. must begin with http"),
+        ("[sources.prometheus]\nmetrics = {a = 1}", "metrics in .sources.prometheus. must be a table"),
+        ("[sources.slurm]\nhost = 'a'", "unknown setting host in .sources.slurm."),
+        ("[sources.dcgm]\nurl = 'a'", "unknown source dcgm"),
+    ],
+)
+def test_a_mistake_in_a_sources_settings_is_one_line(tmp_path: Path, text: str, said: str) -> None:
+    (tmp_path / "keepstep.toml").write_text(text)
+    with pytest.raises(UsageError, match=said):
+        choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)

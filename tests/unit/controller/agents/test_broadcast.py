@@ -1,0 +1,40 @@
+"""Every agent can make the newest announcement out of what it is sent and what it knows."""
+
+from __future__ import annotations
+
+from keepstep.controller.agents.broadcast import Announcer
+from keepstep.controller.agents.connection import AgentLink
+from keepstep.core.actions import Announce, AnnounceTo
+from keepstep.core.types import Generation
+from keepstep.wire.codec import decode
+from keepstep.wire.deltas import changed
+from keepstep.wire.messages import AnnounceChange
+
+
+def told(announce: Announce, **more: str) -> Announce:
+    return Announce(generation=announce.generation, reason="", peers={**announce.peers, **more})
+
+
+def test_agents_that_know_different_nodes_of_one_generation_all_end_up_with_the_same() -> None:
+    links = {name: AgentLink(name) for name in "abc"}
+    for link in links.values():
+        link.muted = False
+    known: dict[str, Announce] = {}
+    announcer = Announcer()
+
+    def send(action: Announce | AnnounceTo) -> list[str]:
+        heard = []
+        for link, data in announcer.bytes_for(links, action):
+            message = decode(data)
+            is_change = isinstance(message, AnnounceChange)
+            known[link.node] = changed(known.get(link.node), message) if is_change else message
+            heard.append(link.node)
+        return heard
+
+    first = Announce(generation=Generation(number=0, ranks=(0, 1)), reason="begin", peers={"a": "a:1"})
+    assert send(first) == ["a", "b", "c"]
+    assert send(AnnounceTo(node="b", announce=told(first, b="b:1"))) == ["b"]
+    assert send(AnnounceTo(node="nowhere", announce=first)) == []
+    newest = told(first, b="b:1", c="c:1")
+    assert send(newest) == ["a", "b", "c"]
+    assert {tuple(announce.peers) for announce in known.values()} == {("a", "b", "c")}

@@ -1,0 +1,60 @@
+"""A question that nobody waits for: the agents do what it takes and say nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from keepstep.agent.control.rpc import Questions
+from keepstep.controller.agents.connection import AgentLink
+from keepstep.controller.agents.rpc import ask_all
+from keepstep.wire.codec import decode
+from keepstep.wire.messages import Answer, Ask
+
+
+class Link(AgentLink):
+    """Keeps what was sent."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(node)
+        self.sent: list[Any] = []
+
+    def send(self, message: object) -> None:
+        assert isinstance(message, bytes)
+        self.sent.append(decode(message))
+
+
+def test_while_thousands_are_told_others_have_their_turn() -> None:
+    async def scenario() -> None:
+        links = {str(number): Link(str(number)) for number in range(1000)}
+        telling = asyncio.create_task(ask_all(links, tuple(links), "evidence", {}, None))
+        await asyncio.sleep(0)
+        told = sum(len(link.sent) for link in links.values())
+        assert 0 < told < 100
+        assert await telling == [] and all(link.sent for link in links.values())
+
+    asyncio.run(scenario())
+
+
+def test_nodes_that_are_not_waited_for_do_the_work_and_do_not_answer() -> None:
+    done: list[Mapping[str, Any]] = []
+    answers: list[Answer] = []
+
+    async def write(about: Mapping[str, Any]) -> bytes:
+        done.append(about)
+        return b"a long summary"
+
+    async def scenario() -> None:
+        links = {node: Link(node) for node in ("a", "b")}
+        assert await ask_all(links, ("a", "b", "gone"), "evidence", {"incident": 1}, None) == []
+        questions = Questions()
+        questions.add("evidence", write)
+        for link in links.values():
+            (asked,) = link.sent
+            await questions.serve(asked, answers.append)
+        assert done == [{"incident": 1}] * 2 and not answers
+        await questions.serve(Ask(request=7, what="evidence"), answers.append)
+
+    asyncio.run(scenario())
+    assert [(answer.request, answer.data) for answer in answers] == [(7, b"a long summary")]

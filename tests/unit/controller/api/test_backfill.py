@@ -1,0 +1,77 @@
+"""What is taken into the queue of fill jobs, and what is refused with one line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+from keepstep.core import actions as act
+from keepstep.core import events as evt
+from keepstep.core.events import FillAdded, FillRemoved
+from keepstep.ledger.store import LedgerReader
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, play
+
+
+class Refusing(ScriptedMachine):
+    """It knows fill job 1 only."""
+
+    def refusal(self, event: Any) -> str | None:
+        return "there is no such fill job" if isinstance(event, FillRemoved) and event.fill != 1 else None
+
+
+def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: Path) -> None:
+    machine = Refusing({evt.StopRequested: END})
+    good = {"command": ["a", "-b"], "directory": "/x", "priority": -3, "by": "me"}
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async def post(path: str, body: object) -> tuple[int, Any]:
+            return await job.request("POST", f"/api/fill{path}", body=json.dumps(body).encode())
+
+        for wrong in (
+            [],
+            {},
+            {**good, "command": "a -b"},
+            {**good, "command": []},
+            {**good, "command": [""]},
+            {**good, "command": ["a\0b"]},
+            {**good, "command": ["a", 1]},
+            {**good, "command": ["a"] * 1001},
+            {**good, "priority": 1001},
+            {**good, "priority": True},
+            {**good, "directory": "/x\ny"},
+            {**good, "nonsense": 1},
+        ):
+            status, said = await post("", wrong)
+            assert status == 400 and "\n" not in said["error"], wrong
+        for wrong in ({}, {"fill": "1"}, {"fill": 1, "more": 2}):
+            assert (await post("/remove", wrong))[0] == 400
+        assert await post("/remove", {"fill": 2}) == (409, {"error": "there is no such fill job"})
+        assert (await post("", good))[0] == (await post("/remove", {"fill": 1}))[0] == 202
+        assert (await job.request("POST", "/api/fill", "guess", json.dumps(good).encode()))[0] == 401
+        await job.request("POST", "/api/stop", body=b'{"hard": true}')
+
+    play(tmp_path, machine, story)
+    asked = [event for event in machine.told if isinstance(event, (FillAdded, FillRemoved))]
+    assert asked == [
+        FillAdded(command=("a", "-b"), directory="/x", priority=-3, by="me"),
+        FillRemoved(fill=1),
+    ]
+
+
+def test_what_was_acknowledged_is_in_the_ledger(tmp_path: Path) -> None:
+    """On a slow disk too: a controller that is killed right after its answer has not lost the command."""
+    queued = act.Persist(kind="note", body={"about": "fill", "stage": "queued"})
+    machine = Refusing({evt.StopRequested: END, FillAdded: [queued]})
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        at_once = job.ledger.append_all
+        job.ledger.append_all = lambda items: time.sleep(0.3) or at_once(items)  # type: ignore[method-assign]
+        status, _ = await job.request("POST", "/api/fill", body=b'{"command": ["a"]}')
+        assert status == 202
+        assert [entry.kind for entry in LedgerReader(tmp_path / "ledger.sqlite").entries()] == ["note"]
+        await job.request("POST", "/api/stop", body=b'{"hard": true}')
+
+    play(tmp_path, machine, story)

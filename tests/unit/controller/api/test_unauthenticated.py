@@ -1,0 +1,116 @@
+"""What somebody without the token can cost the controller: one small message, one place for a while, no more."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed
+
+from keepstep.controller.api import server as strangers
+from keepstep.controller.api.app import build_app
+from keepstep.controller.api.server import Server, bind
+from keepstep.core import events as evt
+from keepstep.wire.codec import encode
+from tests.support.certificates import Authority
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, play, until
+
+
+def tell(folder: Path, story: Callable[[Job], Awaitable[None]]) -> Job:
+    async def whole(job: Job, running: asyncio.Task[int]) -> None:
+        await story(job)
+        job.controller.request_stop("SIGTERM", hard=True)
+
+    return play(folder, ScriptedMachine({evt.StopRequested: END}), whole)[0]
+
+
+async def silent(job: Job) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    return await asyncio.open_connection("127.0.0.1", int(job.server.url.rsplit(":", 1)[1]))
+
+
+async def is_cut(reader: asyncio.StreamReader) -> bool:
+    with contextlib.suppress(ConnectionError):
+        return await asyncio.wait_for(reader.read(), 10) == b""
+    return True
+
+
+def test_a_first_message_is_bounded_and_an_agents_later_ones_are_not(tmp_path: Path) -> None:
+    async def story(job: Job) -> None:
+        async with connect(job.websocket_url, proxy=None) as stranger:
+            with contextlib.suppress(ConnectionClosed):
+                await stranger.send(os.urandom(strangers.MAX_HELLO_BYTES + 1))
+            with pytest.raises(ConnectionClosed) as closed:
+                await stranger.recv()
+            assert (
+                closed.value.rcvd is not None and closed.value.rcvd.code == 1009
+            )  # too big: RFC 6455, 7.4.1
+        async with agent(job) as friend:
+            long = evt.WorkerExited(worker=4, status=1, phase="x" * strangers.MAX_HELLO_BYTES)
+            await friend.send(encode(long))
+            await until(lambda: long in job.machine.told)
+
+    tell(tmp_path, story)
+
+
+def test_there_are_only_so_many_strangers_and_an_agent_is_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(strangers, "MAX_STRANGERS", 2)
+
+    async def story(job: Job) -> None:
+        async with agent(job):
+            waiting = [await silent(job), await silent(job)]
+            await until(lambda: len(job.server.strangers) == 2)
+            reader, writer = await silent(job)
+            assert await is_cut(reader)
+            writer.close()
+            for _, one in waiting:
+                one.close()
+            await until(lambda: not job.server.strangers)
+            assert (await job.request("GET", "/api/status"))[0] == 200
+
+    tell(tmp_path, story)
+
+
+def test_who_asks_for_nothing_is_cut_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 0.1)
+
+    async def story(job: Job) -> None:
+        async with agent(job) as friend:
+            reader, writer = await silent(job)
+            writer.write(b"GET / HTTP/1.1\r\nHost: ")
+            assert await is_cut(reader)
+            writer.close()
+            await friend.send(encode(evt.WorkerExited(worker=4, status=1)))
+            await until(lambda: any(isinstance(one, evt.WorkerExited) for one in job.machine.told))
+
+    tell(tmp_path, story)
+
+
+def test_an_agent_that_has_left_over_tls_is_forgotten_without_a_word(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its deadline struck after it had left, and a traceback stood on the controller's console."""
+    monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 1.0)
+    files = Authority(tmp_path / "tls").issue("node")
+    troubles: list[str] = []
+
+    async def story(job: Job) -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: troubles.append(str(context)))
+        server = Server(build_app(job.controller), bind("127.0.0.1", 0), tls=files)
+        server.start()
+        url = server.url.replace("http", "ws", 1) + "/agent"
+        async with connect(url, proxy=None, ssl=files.client()) as socket:
+            await socket.send(encode(HELLO))
+            await socket.recv()
+        await asyncio.sleep(1.2)
+        await server.stop()
+
+    tell(tmp_path, story)
+    assert troubles == []

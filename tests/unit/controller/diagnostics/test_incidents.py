@@ -1,0 +1,112 @@
+"""Of a large fleet some nodes are asked about a death that explains itself, and all about any other incident."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pytest
+
+from keepstep.controller.diagnostics.incidents import ASKED_FIRST, Inquiries
+from keepstep.wire.messages import Answer
+
+NODES = [f"node{number:03}" for number in range(3 * ASKED_FIRST)]
+LOST = 150  # rank and node
+OUTSIDE = 170
+
+
+def stand(rank: int, *, alive: bool = True, inside: bool = True, waited_s: float = 0.1) -> dict[str, Any]:
+    entered = 5 if inside else 4
+    calls = [[number, "allreduce", 8, number == 5, None] for number in range(1, entered + 1)]
+    group = {"identity": "g", "label": "all", "size": len(NODES), "group_rank": rank}
+    return {
+        "rank": rank,
+        "worker": rank,
+        "alive": alive,
+        "step": 7,
+        "phase": "STEP",
+        "state": "S",
+        "at": "",
+        "ended": "" if alive else "SIGKILL",
+        "waited_s": waited_s,
+        "stacks_from": "",
+        "groups": [{**group, "entered": entered, "calls": calls}],
+    }
+
+
+class Fleet:
+    """One rank a node. `told` answered, `kept` were only to write their evidence."""
+
+    def __init__(self, stands: Mapping[int, dict[str, Any]]) -> None:
+        self.stands = stands
+        self.told: list[str] = []
+        self.kept: list[str] = []
+
+    async def ask_all(
+        self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
+    ) -> list[Answer]:
+        assert what == "evidence" and about == {
+            "incident": 1,
+            "generation": 0,
+            "reason": "SIGKILL",
+            "victims": [LOST],
+        }
+        (self.kept if timeout_s is None else self.told).extend(nodes)
+        return [] if timeout_s is None else [self.answer(node) for node in nodes]
+
+    def answer(self, node: str) -> Answer:
+        rank = NODES.index(node)
+        summary = {"node": node, "workers": [self.stands.get(rank, stand(rank))], "folder": f"f/{node}"}
+        return Answer(request=1, ok=True, data=json.dumps(summary).encode())
+
+
+def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
+    """The ledger's note about an incident in which LOST was lost."""
+    notes: list[dict[str, Any]] = []
+
+    async def scenario() -> None:
+        inquiries = Inquiries(
+            ask_all=fleet.ask_all, nodes=lambda: NODES, note=notes.append, say=lambda *_: None
+        )
+        inquiries.wrote("generation", {"number": 0})
+        victims = [{"node": NODES[LOST], "rank": LOST, "worker": LOST, "cause": cause}]
+        incident = {"number": 1, "cause": cause, "reason": "SIGKILL", "victims": victims}
+        inquiries.wrote("incident", incident)
+        inquiries.wrote("incident_closed", incident)
+        await asyncio.sleep(0)
+        await inquiries.finish(10)
+
+    asyncio.run(scenario())
+    (note,) = notes
+    assert [node["node"] for node in note["nodes"]] == [NODES[LOST], *(n for n in NODES if n != NODES[LOST])]
+    return note
+
+
+def test_a_death_that_explains_itself_takes_the_words_of_few() -> None:
+    fleet = Fleet({LOST: stand(LOST, alive=False, inside=False)})
+    note = inquire(fleet)
+    assert len(fleet.told) == ASKED_FIRST and fleet.told[0] == NODES[LOST]
+    assert sorted(fleet.told + fleet.kept) == NODES
+    assert note["blame"]["ranks"] == [LOST]
+    assert note["nodes"][0]["folder"] == f"f/{NODES[LOST]}" and note["nodes"][-1] == {"node": NODES[-1]}
+
+
+@pytest.mark.parametrize(
+    ("stands", "cause"),
+    [
+        pytest.param(
+            {LOST: stand(LOST, alive=False, waited_s=600), OUTSIDE: stand(OUTSIDE, inside=False)},
+            "death",
+            id="it died of a long wait",
+        ),
+        pytest.param({OUTSIDE: stand(OUTSIDE, inside=False)}, "suspicion", id="nobody died"),
+    ],
+)
+def test_everybody_is_asked_when_another_may_be_guilty(stands: dict[int, dict[str, Any]], cause: str) -> None:
+    fleet = Fleet(stands)
+    note = inquire(fleet, cause)
+    assert sorted(fleet.told) == NODES and not fleet.kept
+    assert note["blame"]["ranks"] == [LOST if cause == "death" else OUTSIDE]
+    assert f"rank {OUTSIDE} had not entered" in note["blame"]["text"]

@@ -1,0 +1,239 @@
+"""The controller's side of its deputies: a decision waits until most hold it, and a superseded controller ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.controller import failover as module
+from keepstep.controller.failover import Deputies, Succession, Superseded, one_of
+from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy
+from keepstep.core.failover.messages import KeepEntries
+from keepstep.core.types import Generation
+from keepstep.ledger.store import Ledger
+from keepstep.wire.codec import encode, from_json
+from keepstep.wire.messages import AgentHello, Answer
+
+
+class Node:
+    """The connection to one of them."""
+
+    heartbeat_s = 0.25
+
+    def __init__(self, job: Job, name: str) -> None:
+        self.job, self.name = job, name
+
+    @property
+    def connected(self) -> bool:
+        return self.name not in self.job.away
+
+    @property
+    def heard_s(self) -> float:
+        return time.monotonic() - (60.0 if self.name in self.job.silent else 0.0)
+
+
+class Job:
+    """Nodes a, b and c with a rank each, and a controller that writes into a real ledger."""
+
+    def __init__(self, folder: Path) -> None:
+        self.ledger = Ledger(folder / "ledger.sqlite")
+        self.nodes = {name: Deputy(name) for name in "abc"}
+        self.away: set[str] = set()
+        self.silent: set[str] = set()
+        self.full: set[str] = set()
+        self.said: list[str] = []
+        self.deputies = Deputies(
+            self.ledger,
+            self.ask,
+            Succession(council=Council(), kit={}, after_s=1.0),
+            links={name: Node(self, name) for name in self.nodes},
+            note=lambda body: self.write("note", body),
+            say=lambda text, level: self.said.append(text),
+        )
+        self.write("job", {})
+        for number, name in enumerate(self.nodes, 1):
+            hello = AgentHello(
+                version=0, token="", node=name, slots=1, pid=-1, advertise="", peer=f"10.0.0.{number}:1"
+            )
+            self.deputies.met(hello, {"server": ("10.0.0.9", 1)})
+        generation = Generation(number=0, ranks=(0, 1, 2), fresh=True)
+        self.deputies.announced(generation, {number: (name, 0) for number, name in enumerate(self.nodes)})
+
+    def write(self, kind: str, body: Mapping[str, Any]) -> None:
+        self.deputies.wrote([self.ledger.append(kind, body)])
+
+    async def ask(
+        self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
+    ) -> list[Answer]:
+        (name,) = nodes
+        await asyncio.sleep(0)
+        if name in self.away:
+            return [Answer(request=1, ok=False, detail="away")]
+        order = from_json(about["order"])
+        assert isinstance(order, KeepEntries) and len(about["entries"]) == len(order.hashes)
+        kept = replace(self.nodes[name].keep(order), written=name not in self.full)
+        return [Answer(request=1, ok=True, data=encode(kept))]
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """With two deputies."""
+        running = asyncio.create_task(self.deputies.run())
+        try:
+            while "goes on with the job" not in "".join(self.said):
+                await asyncio.sleep(0.01)
+            yield
+        finally:
+            running.cancel()
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
+    for name in ("LOOK_S", "RETRY_S"):
+        monkeypatch.setattr(module, name, 0.01)
+    monkeypatch.setattr(module, "GONE_S", 0.1)
+    return Job(tmp_path)
+
+
+def run(work: Any) -> None:
+    asyncio.run(asyncio.wait_for(work, 20))
+
+
+def test_an_entry_is_settled_when_one_of_two_deputies_holds_it_as_well(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            assert job.deputies.council.seats == (FIRST_SEAT, "a", "b")
+            job.write("note", {"n": 1})
+            await job.deputies.settle()
+            newest = job.ledger.head
+            assert newest in [node.hashes[-1] for node in job.nodes.values() if node.hashes]
+
+    run(work())
+
+
+def test_without_any_deputy_nothing_is_decided_until_one_is_back(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SAY_AFTER_S", 0.05)
+
+    async def work() -> None:
+        async with job.running():
+            job.away = {"a", "b", "c"}
+            job.write("note", {"n": 1})
+            settling = asyncio.create_task(job.deputies.settle())
+            done, _ = await asyncio.wait({settling}, timeout=0.3)
+            assert not done and job.said[-1] == "nothing can be decided until a or b answers again"
+            job.away = {"a", "c"}
+            job.deputies.met(
+                AgentHello(version=0, token="", node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
+                {},
+            )
+            await settling
+
+    run(work())
+
+
+def test_the_first_deputy_is_lost_before_the_second_has_its_seat(job: Job) -> None:
+    async def work() -> None:
+        running = asyncio.create_task(job.deputies.run())
+        while not job.deputies.council.deputies:
+            await asyncio.sleep(0)
+        assert job.deputies.council.deputies == ("a",)
+        job.away = {"a"}
+        job.write("note", {"n": 1})
+        await job.deputies.settle()
+        while job.deputies.council.deputies != ("b", "c"):
+            await asyncio.sleep(0.01)
+        running.cancel()
+
+    run(work())
+
+
+def test_a_silent_node_is_sent_nothing_that_would_stand_before_the_news(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            job.silent = {"a"}
+            before = len(job.nodes["a"].hashes)
+            job.write("note", {"n": 1})
+            await job.deputies.settle()
+            assert (len(job.nodes["a"].hashes), len(job.nodes["b"].hashes)) == (before, job.ledger.tip[0])
+
+    run(work())
+
+
+def test_a_deputy_that_is_lost_has_a_successor_and_two_lost_ones_are_said(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            job.away = {"a"}
+            while job.deputies.council.deputies != ("b", "c"):
+                await asyncio.sleep(0.01)
+            job.away = {"a", "c"}
+            while job.deputies.council.deputies:
+                await asyncio.sleep(0.01)
+            await job.deputies.settle()
+            while "no other node can go on" not in job.said[-1]:
+                await asyncio.sleep(0.01)
+
+    run(work())
+
+
+def test_a_deputy_with_a_full_disk_has_a_successor_and_two_such_ones_are_said(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "FULL_S", 0.5)
+
+    async def work() -> None:
+        async with job.running():
+            job.full = {"a"}
+            job.write("note", {"n": 1})
+            await job.deputies.settle()
+            while job.deputies.council.deputies != ("b", "c"):
+                await asyncio.sleep(0.01)
+            job.full = {"a", "b", "c"}
+            job.write("note", {"n": 2})
+            while "no other node can go on" not in job.said[-1]:
+                await asyncio.sleep(0.01)
+            job.full = set()
+            while "goes on with the job" not in job.said[-1]:
+                await asyncio.sleep(0.01)
+
+    run(work())
+
+
+def test_a_controller_whose_deputies_follow_another_one_ends(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            for node in job.nodes.values():
+                node.promise.term = 2
+            job.write("note", {"n": 1})
+            with pytest.raises(Superseded):
+                await job.deputies.settle()
+
+    run(work())
+
+
+def test_the_end_of_the_job_waits_for_nobody(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            job.away = {"a", "b", "c"}
+            job.write("note", {"n": 1})
+            job.deputies.release()
+            await job.deputies.settle()
+
+    run(work())
+
+
+def test_an_agent_on_the_controllers_own_machine_is_no_deputy(job: Job) -> None:
+    hello = AgentHello(version=0, token="", node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
+    job.deputies.met(hello, {"server": ("fe80::1", 1)})
+    assert "here" not in job.deputies._nodes
+
+
+def test_names_are_listed_as_people_do() -> None:
+    assert [one_of("abc"), one_of("ab"), one_of("a")] == ["a, b or c", "a or b", "a"]

@@ -1,0 +1,100 @@
+"""The end of a job is told to whoever hears it; nobody waits long for a node that cannot."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any
+
+from websockets.asyncio.client import connect
+
+from keepstep.controller.agents.connection import OVER
+from keepstep.controller.shutdown import FAREWELL_TIMEOUT_S, RETURN_S, SILENT_S
+from keepstep.core import actions as act
+from keepstep.core import events as evt
+from keepstep.wire.codec import encode
+from keepstep.wire.messages import Stop
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, heard, play, until
+
+
+def test_an_agent_that_says_nothing_any_more_is_not_waited_for(tmp_path: Path) -> None:
+    machine = ScriptedMachine({evt.StopRequested: END})
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job) as socket:
+            job.controller.request_stop("SIGTERM")
+            assert isinstance(await heard(socket), Stop)
+            began_s = time.monotonic()
+            for _ in range(4):  # it is busy ending its workers, and says so
+                await asyncio.sleep(0.5)
+                await socket.pong()
+            assert not running.done()
+            await running
+            assert 2.0 + SILENT_S - 0.5 < time.monotonic() - began_s < FAREWELL_TIMEOUT_S - 2
+
+    play(tmp_path, machine, story)
+
+
+def test_an_agent_that_is_dropped_may_join_again(tmp_path: Path) -> None:
+    dropped = (act.DropAgent(node=HELLO.node, reason="it was given up"),)
+    machine = ScriptedMachine({evt.NodeProgressed: dropped, evt.StopRequested: END})
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job) as socket:
+            await socket.send(encode(evt.NodeProgressed(node="n", generation=0, published=1, steps={1: 1})))
+            await asyncio.wait_for(socket.wait_closed(), 10)
+        async with agent(job):
+            await until(lambda: sum(isinstance(told, evt.AgentJoined) for told in machine.told) == 2)
+            job.controller.request_stop("SIGTERM", hard=True)
+
+    play(tmp_path, machine, story)
+
+
+def test_an_agent_that_is_at_the_door_when_the_job_ends_is_told_so(tmp_path: Path) -> None:
+    """Ctrl-C right after the start: it waited for half a minute, for an agent whom nobody had told."""
+    machine = ScriptedMachine({evt.StopRequested: END})
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async def admits(*_: Any) -> bool:
+            job.controller.request_stop("SIGINT")
+            await running
+            return True
+
+        job.controller._admission.admits = admits  # type: ignore[method-assign]
+        async with connect(job.websocket_url, proxy=None) as socket:
+            await socket.send(encode(HELLO))
+            await asyncio.wait_for(socket.wait_closed(), 5)
+            assert (socket.close_code, socket.close_reason) == OVER
+
+    play(tmp_path, machine, story)
+
+
+def test_an_agent_that_is_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) -> None:
+    machine = ScriptedMachine({evt.AgentJoined: END})  # before it has read its welcome
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job) as socket:
+            assert isinstance(await heard(socket), Stop)
+
+    play(tmp_path, machine, story)
+
+
+def test_a_node_that_comes_back_after_the_end_is_told_of_it(tmp_path: Path) -> None:
+    """The ranks' nodes were back first, and a restarted controller ended the job with them: a node of spares waited for
+    ten minutes, and ended as if the job had been given up."""
+    machine = ScriptedMachine({evt.StopRequested: END})
+    machine.nodes_away = frozenset({HELLO.node, "gone for good"})
+
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller.request_stop("SIGTERM")
+        await until(lambda: job.controller._end is not None)
+        await asyncio.sleep(0.1)
+        async with agent(job) as socket:
+            stop = await heard(socket)
+            assert isinstance(stop, Stop) and (stop.exit_code, stop.reason) == (5, "over")
+        began_s = time.monotonic()
+        await running
+        assert time.monotonic() - began_s < RETURN_S + 1
+
+    play(tmp_path, machine, story)

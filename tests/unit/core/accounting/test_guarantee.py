@@ -1,0 +1,502 @@
+"""What the guarantee counts, and as what: each failure is one that the shipped machine went through and wrote down."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from keepstep.core.accounting.classify import SAME_FAILURES, Cause, Classified, Outcome, Recorded, classify
+from keepstep.core.accounting.guarantee import Terms, report
+from keepstep.core.accounting.job_history import SILENT_S, JobHistory, Line, read_history
+from keepstep.core.actions import Persist
+from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRefused, WorkerParked
+from tests.unit.core.harness import Job, complain, learn, training
+from tests.unit.core.scheduling.test_migration import prepare, ready, vote
+
+DAY_S = 86_400.0
+BEGAN_S = datetime(2026, 3, 1, tzinfo=UTC).timestamp()
+
+
+def lines_of(job: Job, began_s: float = BEGAN_S) -> list[Line]:
+    """What its ledger holds, an entry a second."""
+    written = [action for action in job.past if isinstance(action, Persist)]
+    return [(n, began_s + n, entry.kind, entry.body) for n, entry in enumerate(written, 1)]
+
+
+def history_of(job: Job, began_s: float = BEGAN_S) -> JobHistory:
+    lines = lines_of(job, began_s)
+    return read_history(lines, lines[-1][1])
+
+
+def only(job: Job) -> Classified:
+    [failure] = history_of(job).failures
+    return classify(failure)
+
+
+def killed_and_rebuilt(status: int = -9, **more: Any) -> Job:
+    job = training(spares=1)
+    job.die(1, status, step=5, published=5, **more)
+    job.let_time_pass(0.5)
+    for worker in job.generation.ranks:
+        learn(job, worker, 5)
+    job.resume_all(6)
+    return job
+
+
+def rolled_back() -> Job:
+    """No live copy was left: every rank started again, and trains."""
+    job = training(published=40, spares=1)
+    job.die(1, step=40, published=40)
+    job.let_time_pass(0.5)
+    learn(job, 0, None)
+    for worker in job.machine.state.members.alive():
+        job.die(worker.number)
+    job.let_time_pass(5)
+    for worker in job.machine.state.members.alive():
+        job.tell(WorkerParked(worker=worker.number, readiness="warm"))
+    job.let_time_pass(30)
+    job.resume_all(1)
+    return job
+
+
+def test_a_killed_rank_that_was_rebuilt_cost_no_progress() -> None:
+    found = only(killed_and_rebuilt())
+    assert (found.outcome, found.counted, found.supported, found.resolved) == (
+        *(Outcome.REPLICA, True, True),
+        True,
+    )
+    assert (found.steps_lost, found.steps_recomputed, found.at_most) == (0, 1, False)
+    assert found.stalled_s > 0 and found.wasted_gpu_s == pytest.approx(3 * found.stalled_s)
+
+
+@pytest.mark.parametrize(
+    ("status", "more", "cause", "confidence"),
+    [
+        (-9, {}, Cause.HOST, "low"),
+        (-9, {"oom_killed": True}, Cause.HOST, "medium"),
+        (-15, {}, Cause.SCHEDULER, "medium"),
+        (-7, {}, Cause.HARDWARE, "medium"),
+        (-11, {}, Cause.SOFTWARE, "medium"),
+        (3, {}, Cause.SOFTWARE, "medium"),
+        (None, {}, Cause.UNKNOWN, "low"),
+    ],
+)
+def test_the_exit_status_tells_a_cause_but_never_takes_a_failure_out(
+    status: int, more: dict[str, Any], cause: Cause, confidence: str
+) -> None:
+    found = only(killed_and_rebuilt(status, **more))
+    assert (found.cause, found.confidence) == (cause, confidence)
+    assert found.counted and found.supported
+
+
+def test_the_scripts_own_exception_is_a_failure_that_is_not_supported() -> None:
+    job = training(published=7)
+    job.tell(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
+    job.die(1, 1)
+    found = only(job)
+    assert (found.cause, found.confidence, found.outcome) == (Cause.SOFTWARE, "high", Outcome.LOST)
+    assert found.counted and not found.supported and not found.resolved
+    assert found.steps_lost == 7 and found.at_most
+
+
+def test_a_refusal_in_the_midst_of_training_is_not_put_on_the_script() -> None:
+    early, late = training(published=2), training(published=900)
+    for job in (early, late):
+        job.tell(UsageRefused(worker=0, message="no"))
+    assert not only(early).supported
+    assert only(late).supported and not only(late).resolved
+
+
+def same_failure(status: int) -> Job:
+    job = training(spares=3)
+    while job.machine.state.over is None:
+        job.die(job.generation.ranks[1], status, step=5, published=5)
+        job.let_time_pass(0.5)
+    return job
+
+
+def test_the_same_end_on_several_slots_is_the_scripts_own_but_sigkill_is_sent_by_somebody() -> None:
+    segfault, killed = only(same_failure(-11)), only(same_failure(-9))
+    assert (segfault.cause, segfault.confidence) == (Cause.SOFTWARE, "high") and not segfault.supported
+    assert killed.supported and killed.outcome is Outcome.LOST and not killed.resolved
+
+
+def test_the_same_end_on_one_slot_alone_may_be_its_gpus_and_has_to_be_resolved() -> None:
+    job = training(spares=0)
+    while job.machine.state.over is None:
+        job.die(job.generation.ranks[1], -11, step=5, published=5)
+        job.let_time_pass(0.5)
+        for worker in job.machine.state.members.alive():
+            if worker.number > 2:  # started on the dead one's slot, as there is no other
+                job.tell(WorkerParked(worker=worker.number, readiness="warm"))
+    [failure] = history_of(job).failures
+    victims = [victim["worker"] for victim in failure.victims]
+    assert len(victims) == SAME_FAILURES and {failure.places[worker] for worker in victims} == {("here", 1)}
+    found = classify(failure)
+    assert (found.counted, found.supported, found.resolved, found.confidence) == (True, True, False, "medium")
+
+
+def test_a_rollback_is_not_resolved_and_its_steps_are_paid() -> None:
+    found = only(rolled_back())
+    assert (found.outcome, found.counted, found.supported) == (Outcome.ROLLBACK, True, True)
+    assert not found.resolved and found.steps_lost == 40 and found.at_most
+    assert found.wasted_gpu_s > 3 * found.stalled_s
+
+
+@pytest.mark.parametrize(
+    ("resolution", "outcome", "resolved"),
+    [
+        ("moved", Outcome.MIGRATED, True),
+        ("rebuilt", Outcome.REPLICA, True),
+        ("buddy", Outcome.BUDDY, True),
+        ("degraded", Outcome.DEGRADED, False),
+        ("rollback", Outcome.ROLLBACK, False),
+        ("unresolved", Outcome.LOST, False),
+        ("what a later version calls it", Outcome.LOST, False),
+    ],
+)
+def test_how_it_ended_decides_whether_it_is_resolved(
+    resolution: str, outcome: Outcome, resolved: bool
+) -> None:
+    body = {"number": 1, "cause": "death", "resolution": resolution, "total_s": 1.0}
+    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    assert (found.outcome, found.resolved) == (outcome, resolved)
+    # Nor is it resolved when a finished step was lost, more than one was begun again, or bits differ.
+    for price in ({"steps_lost": 1}, {"steps_recomputed": 2}, {"bit_exact": False}):
+        costly = Recorded(number=1, time_s=0.0, entries=[1], incident=body | price, closed=True)
+        assert not classify(costly).resolved
+
+
+def test_who_stops_the_job_has_not_made_it_fail() -> None:
+    stopped = training()
+    stopped.tell(StopRequested(signal="SIGTERM", hard=True))
+    stopped.let_time_pass(60)
+    assert not only(stopped).counted
+    # A scheduler's SIGTERM reaches the workers first.
+    torn_down = training(spares=0)
+    torn_down.die(0, -15)
+    torn_down.tell(StopRequested(signal="SIGTERM", hard=True))
+    torn_down.let_time_pass(60)
+    assert not only(torn_down).counted
+    # A worker that had died before is another matter.
+    given_up = training(spares=0)
+    given_up.die(0, -9)
+    given_up.tell(StopRequested(signal="SIGINT", hard=True))
+    given_up.let_time_pass(60)
+    assert only(given_up).counted and not only(given_up).resolved
+
+
+@pytest.mark.parametrize(("stuck_s", "failed"), [(1.0, False), (45.0, True)])
+def test_a_move_that_got_stuck_is_a_failure_though_somebody_ended_the_job(
+    stuck_s: float, failed: bool
+) -> None:
+    job = training(spares=1)
+    ready(job, prepare(job, 1))
+    job.let_time_pass(stuck_s)
+    for worker in range(4):
+        job.die(worker, -15)
+    job.tell(StopRequested(signal="SIGTERM", hard=True))
+    job.let_time_pass(60)
+    found = only(job)
+    assert found.counted is failed and found.outcome is Outcome.LOST
+
+
+def test_a_move_by_hand_is_no_failure() -> None:
+    job = training(spares=1)
+    ready(job, prepare(job, 1))
+    for worker in (0, 1, 2, 3):
+        vote(job, worker)
+    job.resume_all(7)
+    found = only(job)
+    assert (found.cause, found.outcome, found.counted) == (Cause.OPERATOR, Outcome.MIGRATED, False)
+
+
+@pytest.mark.parametrize(
+    ("source", "kind", "cause", "counted"),
+    [
+        ("kernel", "xid", Cause.HARDWARE, True),
+        ("infiniband", "link_down", Cause.NETWORK, True),
+        ("straggler", "slow_rank", Cause.HARDWARE, False),
+    ],
+)
+def test_a_move_ahead_of_a_failure_counts_when_the_machine_itself_warned(
+    source: str, kind: str, cause: Cause, counted: bool
+) -> None:
+    job = killed_and_rebuilt()
+    lines = lines_of(job)
+    why = f"rule: {kind} on gpu1 of here"
+    moved = {"number": 9, "cause": "migration", "reason": f"rank 1 moves ({why})", "resolution": "moved"}
+    moved |= {"evidence": {"moves": [{"by": "the policy", "reason": why}]}, "total_s": 0.1, "victims": []}
+    signal = {"source": source, "kind": kind, "detail": "as read"}
+    lines.append((90, BEGAN_S + 90, "note", {"about": "policy", "reason": why, "signal": signal}))
+    lines.append((91, BEGAN_S + 91, "incident_closed", moved))
+    found = classify(read_history(lines, BEGAN_S + 92).failures[-1])
+    assert (found.cause, found.outcome, found.counted) == (cause, Outcome.MIGRATED, counted)
+
+
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_death_during_a_planned_move_is_what_the_incident_is_about(dead: int) -> None:
+    job = training(spares=2)
+    ready(job, prepare(job, 1))
+    job.die(dead, -15, step=6)
+    job.let_time_pass(0.5)
+    job.resume_all(7)
+    [closed] = job.persisted("incident_closed")
+    assert (closed["cause"], closed["resolution"]) == ("death", "rebuilt")
+    assert closed["reason"] == closed["victims"][0]["reason"] and closed["evidence"]["moves"]
+    found = only(job)
+    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, Outcome.REPLICA, True)
+
+
+def test_a_target_that_dies_before_the_switch_is_no_ranks_death_and_nobodys_wish() -> None:
+    job = training(spares=1)
+    told = prepare(job, 1)
+    ready(job, told)
+    job.die(told.worker, -15)
+    job.let_time_pass(0.5)
+    job.resume_all(7)
+    [closed] = job.persisted("incident_closed")
+    assert (closed["cause"], closed["resolution"]) == ("migration", "same_map")
+    found = only(job)
+    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, Outcome.RECONNECTED, True)
+
+
+@pytest.mark.parametrize(("dead", "cause"), [(0, Cause.HOST), (1, Cause.HARDWARE)])
+def test_the_signal_for_which_a_rank_moves_explains_that_ranks_death_and_no_others(
+    dead: int, cause: Cause
+) -> None:
+    job = training(spares=2)
+    ready(job, prepare(job, 1))
+    why = job.machine.state.moves.by_rank[1].reason
+    signal = {"source": "kernel", "kind": "xid", "detail": "as read"}
+    job.past.insert(1, Persist(kind="note", body={"about": "policy", "reason": why, "signal": signal}))
+    job.die(dead, step=6)
+    job.let_time_pass(0.5)
+    job.resume_all(7)
+    assert only(job).cause is cause
+
+
+def test_a_rank_given_up_for_a_signal_has_that_signal_as_its_cause() -> None:
+    job = training(spares=1)
+    job.tell(
+        SignalSeen(
+            node="here", source="kernel", kind="xid", severity="critical", slot=1, code=48, detail="DBE"
+        )
+    )
+    found = only(job)
+    assert (found.cause, found.confidence, found.because) == (Cause.HARDWARE, "high", "kernel: xid DBE")
+    assert found.outcome is Outcome.OPEN and not found.counted
+
+
+def test_a_connection_that_failed_is_the_networks() -> None:
+    job = training()
+    complain(job, 0)
+    job.let_time_pass(5)
+    for worker in job.generation.ranks:
+        learn(job, worker, 5)
+    job.resume_all(6)
+    found = only(job)
+    assert (found.cause, found.outcome, found.resolved) == (Cause.NETWORK, Outcome.RECONNECTED, True)
+
+
+def test_a_ledger_that_falls_silent_tells_of_a_failure() -> None:
+    lines = lines_of(training())
+    assert not read_history(lines, lines[-1][1] + SILENT_S / 2).failures
+    [failure] = read_history(lines, lines[-1][1] + 2 * SILENT_S).failures
+    found = classify(failure)
+    assert found.counted and found.supported and not found.resolved
+    job = training(spares=0)
+    job.die(0)
+    lines = lines_of(job)
+    [failure] = read_history(lines, lines[-1][1] + 2 * SILENT_S).failures
+    assert classify(failure).outcome is Outcome.LOST and failure.number == 1
+
+
+def corrected(job: Job, **body: Any) -> Classified:
+    lines = lines_of(job)
+    number = next(line[3]["number"] for line in lines if line[2] == "incident")
+    note = {"about": "correction", "incident": number, "reason": "RMA 17", "by": "ops", **body}
+    return classify(read_history([*lines, (99, BEGAN_S + 99, "note", note)], BEGAN_S + 99).failures[0])
+
+
+def test_a_correction_puts_a_failure_into_the_figure_and_never_takes_one_out() -> None:
+    assert not only(same_failure(-11)).supported
+    assert corrected(same_failure(-11), cause="hardware").supported
+    assert corrected(same_failure(-9), cause="software of the user").supported
+    assert not corrected(killed_and_rebuilt(), resolved=False).resolved
+    assert not corrected(rolled_back(), resolved=True).resolved
+
+
+def test_a_correction_takes_no_failure_out_and_a_move_that_went_wrong_is_one() -> None:
+    moved = {"number": 1, "cause": "migration", "reason": "asked for", "resolution": "moved", "total_s": 0.1}
+
+    def found(by: str, *corrections: dict[str, Any]) -> Classified:
+        body = moved | {"evidence": {"moves": [{"by": by}]}}
+        seen = Recorded(
+            number=1, time_s=0.0, entries=[1], incident=body, closed=True, corrections=list(corrections)
+        )
+        return classify(seen)
+
+    wrong, operator = {"resolved": False, "by": "ops"}, {"cause": "operator", "by": "ops"}
+    assert not found("operator").counted
+    assert found("operator", wrong).counted and not found("operator", wrong).resolved
+    assert found("the policy").counted
+    assert found("the policy", operator).counted and not found("the policy", wrong, operator).resolved
+
+
+# ---- the cause ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("node", "cause"), [("here", Cause.HARDWARE), ("there", Cause.HOST)])
+def test_the_kernel_of_the_victims_own_node_names_the_cause_and_no_others(node: str, cause: Cause) -> None:
+    line = "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus"
+    nodes = [{"node": node, "folder": f"evidence/incident-1/{node}", "notable": [line]}, {"node": "silent"}]
+    note = {"about": "evidence", "incident": 1, "blame": {"kind": "nobody"}, "nodes": nodes}
+    lines = [*lines_of(killed_and_rebuilt()), (99, BEGAN_S + 99, "note", note)]
+    [failure] = read_history(lines, BEGAN_S + 99).failures
+    assert failure.entries[-1] == 99 and failure.folders == [f"evidence/incident-1/{node}"]
+    found = classify(failure)
+    assert found.cause is cause and (line in found.because) is (node == "here")
+
+
+@pytest.mark.parametrize(
+    ("incident", "more", "cause", "confidence"),
+    [
+        ({}, {"kernel": ["NVRM: Xid (PCI:0000:3b:00): 79, off the bus"]}, Cause.HARDWARE, "medium"),
+        ({}, {"kernel": ["mce: [Hardware Error]: CPU 3"]}, Cause.HARDWARE, "medium"),
+        ({}, {"kernel": ["NVRM: Xid (PCI:0000:3b:00): 13, the script's"]}, Cause.HOST, "low"),
+        ({}, {"blame": {"kind": "mismatch", "text": "x"}}, Cause.SOFTWARE, "medium"),
+        ({}, {"blame": {"kind": "deadlock", "text": "x"}}, Cause.SOFTWARE, "medium"),
+        ({"cause": "hardware"}, {}, Cause.HARDWARE, "medium"),
+        ({"cause": "node"}, {}, Cause.HOST, "medium"),
+        ({"cause": "complaint"}, {}, Cause.NETWORK, "medium"),
+        ({"cause": "suspicion", "evidence": {"1": {"state": "T"}}}, {}, Cause.OPERATOR, "medium"),
+        ({"cause": "suspicion", "evidence": {"1": {"state": "D"}}}, {}, Cause.HOST, "medium"),
+        ({"cause": "suspicion", "evidence": {"1": {"state": "S"}}}, {}, Cause.HOST, "low"),
+        ({}, {"health": {"source": "slurm", "kind": "drain"}}, Cause.SCHEDULER, "high"),
+        ({}, {"health": {"source": "kubernetes", "kind": "cordon"}}, Cause.SCHEDULER, "high"),
+        ({}, {"health": {"source": "host", "kind": "memory_used"}}, Cause.HOST, "high"),
+        ({"cause": "later"}, {}, Cause.UNKNOWN, "low"),
+    ],
+)
+def test_the_first_evidence_that_applies_names_the_cause(
+    incident: dict[str, Any], more: dict[str, Any], cause: Cause, confidence: str
+) -> None:
+    victim = {"worker": 1, "rank": 1, "status": -9, "cause": "death"}
+    body = {"number": 1, "cause": "death", "reason": "r", "victims": [victim], "resolution": "rebuilt"}
+    found = classify(
+        Recorded(number=1, time_s=0.0, entries=[1], incident=body | incident, closed=True, **more)
+    )
+    assert (found.cause, found.confidence) == (cause, confidence)
+    assert found.counted and found.supported, "only the script's own failure leaves the figure"
+
+
+def test_a_rank_that_its_agent_asked_to_move_was_the_schedulers() -> None:
+    evidence = {"moves": [{"by": "its agent"}]}
+    body = {"number": 1, "cause": "migration", "resolution": "moved", "evidence": evidence}
+    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    assert (found.cause, found.counted) == (Cause.SCHEDULER, True)
+
+
+def test_what_was_only_observed_did_not_have_to_be_resolved() -> None:
+    body = {"number": 1, "cause": "death", "resolution": "observed"}
+    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    assert (found.outcome, found.counted, found.supported) == (Outcome.OBSERVED, True, False)
+
+
+# ---- the figures ----------------------------------------------------------------------------------
+
+
+def script_failed() -> Job:
+    job = training()
+    job.tell(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
+    job.die(1, 1)
+    return job
+
+
+def counted(terms: Terms, *jobs: tuple[Callable[[], Job], float], until_days: float) -> dict[str, Any]:
+    histories = [history_of(make(), BEGAN_S + days * DAY_S) for make, days in jobs]
+    until_s = BEGAN_S + until_days * DAY_S
+    return report(histories, terms, 0.0, until_s, until_s)
+
+
+def test_both_denominators_stand_side_by_side() -> None:
+    found = counted(
+        Terms(),
+        *((killed_and_rebuilt, day) for day in (0, 1, 2)),
+        (script_failed, 3),
+        (lambda: same_failure(-9), 4),
+        until_days=10,
+    )
+    total = found["total"]
+    assert (total["failures"], total["resolved"], total["rate_of_all"]) == (5, 3, 0.6)
+    assert (total["supported_failures"], total["rate_of_supported"]) == (4, 0.75)
+    assert [one["counted"] for one in found["incidents"]] == [True] * 5
+
+
+def test_each_contract_year_is_judged_by_itself_from_any_day_on() -> None:
+    start_s = datetime(2026, 2, 28, tzinfo=UTC).timestamp()
+    found = counted(
+        Terms(target=0.9, credit=0.3, start_s=start_s),
+        (killed_and_rebuilt, 5),
+        (lambda: same_failure(-9), 400),
+        (killed_and_rebuilt, 800),
+        until_days=900,
+    )
+    years = found["years"]
+    assert [year["from"] for year in years] == ["2026-02-28", "2027-02-28", "2028-02-28"]
+    assert [(year["met"], year["credit"], year["over"]) for year in years] == [
+        (True, 0.0, True),
+        (False, 0.3, True),
+        (True, 0.0, False),
+    ]
+
+
+def test_the_time_asked_for_cuts_no_contract_year() -> None:
+    histories = [
+        history_of(make(), BEGAN_S + days * DAY_S)
+        for make, days in (
+            (lambda: same_failure(-9), 5),
+            (killed_and_rebuilt, 200),
+            (killed_and_rebuilt, 500),
+        )
+    ]
+    now_s = BEGAN_S + 600 * DAY_S
+    whole = report(histories, Terms(), 0.0, now_s, now_s)
+    later = report(histories, Terms(), BEGAN_S + 100 * DAY_S, now_s, now_s)
+    assert later["total"]["failures"] == 2 and later["years"] == whole["years"]
+    assert [(year["met"], year["credit"]) for year in whole["years"]] == [(False, 0.25), (True, 0.0)]
+    last = report(histories, Terms(), BEGAN_S + 400 * DAY_S, now_s, now_s)
+    assert last["years"] == whole["years"][1:]
+
+
+def test_a_contract_that_begins_on_a_leap_day_has_years_as_well() -> None:
+    start_s = datetime(2024, 2, 29, tzinfo=UTC).timestamp()
+    years = counted(Terms(start_s=start_s), (killed_and_rebuilt, 0), until_days=1)["years"]
+    assert [year["from"] for year in years] == ["2024-02-29", "2025-02-28", "2026-02-28"]
+
+
+def test_only_failures_that_began_in_the_time_asked_for_count() -> None:
+    histories = [history_of(killed_and_rebuilt(), BEGAN_S + day * DAY_S) for day in range(4)]
+    found = report(histories, Terms(), BEGAN_S + 0.5 * DAY_S, BEGAN_S + 2.5 * DAY_S, BEGAN_S + 9 * DAY_S)
+    assert found["total"]["failures"] == 2 and found["jobs"]["all"] == 2
+
+
+def test_a_lost_node_counts_in_uptime_until_a_worker_runs_there_again() -> None:
+    node = {"about": "node", "node": "n1", "slots": 1}
+    victim = {"worker": 1, "rank": 1, "node": "n1", "cause": "node", "step": 1}
+    lost = {"number": 1, "cause": "node", "reason": "n1 is lost", "victims": [victim]}
+    lines: list[Line] = [
+        (1, 0.0, "job", {"job": "a", "world_size": 2}),
+        (2, 0.0, "note", node),
+        (3, 0.0, "note", {**node, "node": "n2"}),
+        (4, 60.0, "incident", lost),
+        (5, 61.0, "incident_closed", {**lost, "resolution": "rebuilt"}),
+        (6, 70.0, "note", {"about": "worker", "worker": 7, "node": "n1", "slot": 0}),
+        (7, 100.0, "end", {"exit_code": 0, "reason": "", "steps": 9}),
+    ]
+    nodes = read_history(lines, 100.0).nodes
+    assert (nodes.member_s, nodes.down_s) == (200.0, 10.0)

@@ -1,0 +1,130 @@
+"""Silence is called when an agent is silent, and never for the listener's own absence."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from keepstep.core.detection.heartbeats import SilenceWatch, heartbeat_s, progress_s
+from keepstep.core.events import AgentDoubted, AgentHeard, AgentSilent
+
+
+@dataclass(frozen=True)
+class Agent:
+    heard_s: float
+    heartbeat_s: float
+
+
+def said(**last_s: float) -> dict[str, Agent]:
+    return {node: Agent(heard_s=at, heartbeat_s=0.25) for node, at in last_s.items()}
+
+
+def watch_until(watch: SilenceWatch, end_s: float, start_s: float = 0.0, **last_s: float) -> list[object]:
+    """Look ten times a second; nobody says anything."""
+    found: list[object] = []
+    for tenth in range(int(start_s * 10), int(end_s * 10) + 1):
+        found += watch.step(said(**last_s), tenth / 10)
+    return found
+
+
+def test_a_silent_agent_is_called_once_and_called_back() -> None:
+    watch = SilenceWatch()
+    assert watch_until(watch, 1.0, a=0.0, b=0.9) == []
+    (event,) = watch_until(watch, 1.5, 1.1, a=0.0, b=1.0)
+    assert isinstance(event, AgentSilent) and event.node == "a" and event.silent_s == pytest.approx(1.1)
+    assert watch.step(said(a=1.55, b=1.5), 1.6) == [AgentHeard(node="a")]
+    assert watch.step(said(a=1.6, b=1.5), 1.7) == []
+
+
+def test_a_silence_that_lasts_is_told_again_once_a_second() -> None:
+    found = watch_until(SilenceWatch(), 4.5, a=0.0)
+    silences = [event.silent_s for event in found if isinstance(event, AgentSilent)]
+    assert silences == pytest.approx([1.1, 2.1, 3.1, 4.1], abs=0.11)
+
+
+def test_an_agent_is_doubted_once_ahead_of_its_silence() -> None:
+    watch = SilenceWatch(doubt_s=0.3)
+    assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
+    assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [AgentDoubted(node="a")]
+    assert isinstance(watch.step(said(a=0.0, b=1.0), 1.1)[0], AgentSilent)
+    assert watch.step(said(a=1.15, b=1.1), 1.2) == [AgentHeard(node="a")]
+    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [AgentDoubted(node="a")], "another silence"
+
+
+def test_a_listener_that_was_stopped_calls_nobody_silent() -> None:
+    watch = SilenceWatch()
+    watch_until(watch, 1.0, a=0.9)
+    assert watch.step(said(a=0.9), 6.0) == [], "five seconds that were ours"
+    assert watch_until(watch, 7.0, 6.1, a=0.9) == []
+    (event,) = watch_until(watch, 7.2, 7.1, a=0.9)
+    assert isinstance(event, AgentSilent) and event.silent_s < 1.2
+
+
+def test_a_listener_that_was_stopped_still_knows_who_had_been_silent() -> None:
+    watch = SilenceWatch()
+    assert len(watch_until(watch, 1.5, a=0.0)) == 1
+    assert watch.step(said(a=0.0), 9.0) == []
+    assert watch.step(said(a=9.05), 9.1) == [AgentHeard(node="a")]
+
+
+def test_who_shall_speak_seldom_may_be_silent_longer() -> None:
+    watch = SilenceWatch(timeout_s=1.0)
+    heard = {"a": Agent(heard_s=0.0, heartbeat_s=1.0)}
+    for tenth in range(41):
+        assert watch.step(heard, tenth / 10) == []
+    assert len(watch.step(heard, 4.1)) == 1
+
+
+def test_an_agent_that_disconnects_is_forgotten() -> None:
+    watch = SilenceWatch()
+    assert len(watch_until(watch, 1.5, a=0.0)) == 1
+    assert watch.step({}, 1.6) == []
+    assert watch.step(said(a=1.65), 1.7) == [], "it is back on another connection: no news of silence"
+
+
+def test_two_thousand_agents_speak_once_a_second_and_few_four_times() -> None:
+    assert [heartbeat_s(count) for count in (0, 1, 500, 1000, 2000, 4000)] == [
+        0.25,
+        0.25,
+        0.25,
+        0.5,
+        1.0,
+        2.0,
+    ]
+    assert [progress_s(count) for count in (0, 40, 200, 2000)] == [0.2, 0.2, 1.0, 10.0], "how far they are"
+
+
+def test_a_timeout_that_makes_no_sense_is_refused() -> None:
+    for value in (0.0, -1.0, float("inf"), float("nan")):
+        with pytest.raises(ValueError, match="heartbeat_timeout_s"):
+            SilenceWatch(value)
+
+
+def test_whoever_looks_when_told_to_sees_a_silence_as_it_begins() -> None:
+    watch, now_s, looks = SilenceWatch(), 0.0, 0
+    found: list[object] = []
+    while not found:
+        found = [*watch.step(said(a=min(now_s, 2.9), b=now_s), now_s)]
+        seen_s, now_s, looks = now_s, now_s + watch.pause_s(now_s) + 0.001, looks + 1
+    assert found == [AgentSilent(node="a", silent_s=pytest.approx(1.0, abs=0.01))]
+    assert seen_s == pytest.approx(3.9, abs=0.3) and looks < 20
+
+
+def test_looks_that_come_too_early_are_left_out_and_nothing_is_missed() -> None:
+    chance, every_look, few_looks = random.Random(3), SilenceWatch(), SilenceWatch()
+    last_s, found, left_out = {"a": 0.0, "b": 0.0}, [], 0
+    for tenth in range(600):
+        now_s = tenth / 10 + (tenth > 300) * 2.0  # once nobody listened for a while
+        for node in last_s:
+            if chance.random() < (0.1 if 100 < tenth < 200 else 0.5):
+                last_s[node] = now_s
+        if tenth == 400:
+            last_s["c"] = now_s
+        events = every_look.step(said(**last_s), now_s)
+        early = few_looks.is_early(now_s)
+        assert events == ([] if early else few_looks.step(said(**last_s), now_s))
+        found += events
+        left_out += early
+    assert len(found) > 5 and left_out > 100

@@ -1,0 +1,113 @@
+"""Who computes more slowly than the others is found from noisy steps, and nobody is accused by chance."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+import pytest
+
+from keepstep.core.detection.stragglers import STALE_S, Stragglers, spread
+from keepstep.core.events import ComputeTimed, SignalSeen
+
+WINDOW, STEP_S = 100, 0.1
+
+
+class Fleet:
+    """Four ranks a node; steps take 0.1 s, longer or shorter for all together and for each alone, with hiccups."""
+
+    def __init__(self, ranks: int, seed: int = 0, noise: float = 0.05) -> None:
+        self.book, self.random, self.noise = Stragglers(), random.Random(seed), noise
+        self.ranks, self.steps, self.now_s = ranks, 0, 0.0
+
+    def window(self, slow: Mapping[int, float]) -> dict[int, SignalSeen]:
+        """What is said of each rank after 100 steps more; `slow`: by how much a rank is slower."""
+        self.steps, self.now_s = self.steps + WINDOW, self.now_s + WINDOW * STEP_S
+        common = [STEP_S * self.random.lognormvariate(0, self.noise) for _ in range(WINDOW)]
+        nodes: dict[str, list[ComputeTimed]] = {}
+        for rank in range(self.ranks):
+            nodes.setdefault(f"n{rank // 4}", []).append(self.timed(rank, common, 1 + slow.get(rank, 0.0)))
+        said = [signal for node in nodes for signal in self.book.compare(node, nodes[node], self.now_s)]
+        return {4 * int(signal.node[1:]) + (signal.slot or 0): signal for signal in said}
+
+    def timed(self, rank: int, common: list[float], factor: float) -> ComputeTimed:
+        times = [
+            each
+            * factor
+            * self.random.lognormvariate(0, self.noise)
+            * self.random.choices((1, 3), (99, 1))[0]
+            for each in common
+        ]
+        median_s, scatter_s = spread(times)
+        return ComputeTimed(
+            rank=rank,
+            slot=rank % 4,
+            steps=self.steps,
+            window=WINDOW,
+            compute_s=median_s,
+            scatter_s=scatter_s,
+        )
+
+
+def accused(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[int]:
+    """Whoever is called slow after any of the windows."""
+    return {
+        rank
+        for _ in range(windows)
+        for rank, signal in fleet.window(slow).items()
+        if signal.severity != "info"
+    }
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 8])
+@pytest.mark.parametrize(("slow", "found"), [(0.05, 0.7), (0.10, 1.0), (0.15, 1.0)])
+def test_a_slow_rank_is_found_and_nobody_else(ranks: int, slow: float, found: float) -> None:
+    said = [accused(Fleet(ranks, seed), {1: slow}) for seed in range(20)]
+    assert set().union(*said) == {1}
+    assert sum(map(bool, said)) >= found * len(said)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "noise", "seeds"), [(2, 0.05, 100), (3, 0.2, 100), (8, 0.05, 100), (40, 0.1, 10)]
+)
+def test_where_nobody_is_slow_nobody_is_accused(ranks: int, noise: float, seeds: int) -> None:
+    assert not any(accused(Fleet(ranks, seed, noise), {}) for seed in range(seeds))
+
+
+def test_one_window_is_not_enough_and_one_that_is_fine_ends_it() -> None:
+    fleet = Fleet(8)
+    told = [fleet.window({1: slow})[1] for slow in (0.0, 0.3, 0.0, 0.3, 0.3, 0.0)]
+    assert [signal.severity for signal in told] == ["info", "info", "info", "info", "warn", "info"]
+    assert told[4].value == pytest.approx(1.3, abs=0.05) and told[4].detail.startswith("computes 0.1")
+
+
+def test_the_same_steps_told_again_are_no_second_window_and_a_new_player_begins_anew() -> None:
+    book, (fast, slow) = Stragglers(), (one(0, 0.1), one(1, 0.2))
+    for _ in range(5):
+        assert {signal.severity for signal in book.compare("n0", [fast, slow], 1.0)} == {"info"}
+    assert [s.severity for s in book.compare("n0", [one(0, 0.1, 200), one(1, 0.2, 200)], 2.0)] == [
+        "info",
+        "warn",
+    ]
+    assert [s.severity for s in book.compare("n0", [one(0, 0.1, 300), one(1, 0.2, 50)], 3.0)] == [
+        "info",
+        "info",
+    ]
+
+
+def test_a_rank_alone_is_compared_with_nobody_and_old_times_are_forgotten() -> None:
+    book = Stragglers()
+    assert book.compare("n0", [one(0, 0.1)], 0.0) == []
+    assert len(book.compare("n1", [one(1, 0.1)], 1.0)) == 1
+    assert book.compare("n1", [one(1, 0.1, 200)], STALE_S + 0.5) == []
+
+
+def test_a_difference_of_microseconds_is_no_slowness() -> None:
+    book = Stragglers()
+    for steps in (100, 200, 300):
+        told = book.compare("n0", [one(0, 0.001, steps), one(1, 0.002, steps)], float(steps))
+        assert {signal.severity for signal in told} == {"info"}
+
+
+def one(rank: int, compute_s: float, steps: int = 100) -> ComputeTimed:
+    return ComputeTimed(rank=rank, slot=rank, steps=steps, window=100, compute_s=compute_s, scatter_s=0.0)

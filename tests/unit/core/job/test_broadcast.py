@@ -1,0 +1,54 @@
+"""Who hears of the newest generation again: whoever joins, and all when the nodes have changed for them."""
+
+from __future__ import annotations
+
+from keepstep.core.actions import Announce, AnnounceTo, Persist
+from keepstep.core.events import AgentJoined, AgentLost
+from keepstep.core.job.machine import JobMachine
+from tests.unit.core.detection.test_node_failure import cluster, two_and_a_spare_node
+from tests.unit.core.harness import Job, of
+
+
+def test_a_lost_node_that_kept_records_is_replaced_as_their_keeper_at_once() -> None:
+    job = two_and_a_spare_node()
+    kept = of(Announce, job.past)[-1].keepers
+    assert "c" in kept.values(), "nodes with spares come first"
+    told = of(Announce, job.tell(AgentLost(node="c", reason="gone")))
+    assert [announce.generation.number for announce in told] == [0]
+    assert told[0].keepers == {"a": "b", "b": "a"} and "c" not in told[0].peers
+    assert not of(Announce, job.let_time_pass(60.0)), "told once"
+
+
+def test_the_others_are_told_of_a_lost_keeper_while_its_ranks_wait_for_a_spare() -> None:
+    job = cluster({"a": 1, "b": 1, "c": 1}, world_size=3, shards="xxx")
+    keeper = of(Announce, job.past)[-1].keepers["a"]
+    job.tell(AgentLost(node=keeper, reason="gone"))
+    told = of(Announce, job.let_time_pass(1.0))
+    assert told[-1].generation.number == 0 and told[-1].keepers["a"] not in ("a", keeper)
+
+
+def test_thousands_of_agents_that_come_back_to_a_new_controller_cost_one_message_each() -> None:
+    job = cluster({f"n{number}": 1 for number in range(200)}, world_size=190)
+    kept = of(Announce, job.past)[-1].keepers
+    later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    messages = 0
+    for connected, worker in enumerate(job.machine.state.members.alive(), start=1):
+        number = worker.number
+        told = later.tell(AgentJoined(node=worker.node, slots=1, workers=(number,), peer=f"{worker.node}:7"))
+        messages += len(of(AnnounceTo, told)) + connected * len(of(Announce, told))
+    later.let_time_pass(10.0)
+    assert messages == 200 and len(of(Announce, later.past)) == 1
+    known = of(Announce, later.past)[0]
+    assert known.keepers.keys() == kept.keys(), "whose agents are on their way have keepers, and are some"
+
+
+def test_many_nodes_that_are_new_are_told_together() -> None:
+    job = two_and_a_spare_node()
+    job.let_time_pass(1.0)
+    first = job.tell(AgentJoined(node="d", slots=1, peer="d:7"))
+    assert len(of(Announce, first)) == 1
+    for name in "efgh":
+        [told] = of(AnnounceTo, job.tell(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
+        assert told.node == name and name in told.announce.peers, "whoever joins does not wait"
+    [together] = of(Announce, job.let_time_pass(0.2))
+    assert together.peers.keys() == set("abcdefgh")

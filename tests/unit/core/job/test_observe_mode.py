@@ -1,0 +1,57 @@
+"""Mode observe and whole nodes: a loss is told as what it is, with what would have been done, and nobody is touched."""
+
+from __future__ import annotations
+
+from keepstep.core.actions import EndJob, KillWorker
+from keepstep.core.events import AgentDisconnected, AgentHeard, AgentJoined, AgentSilent, WorkerExited
+from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
+from tests.unit.core.detection.test_node_failure import answer, complain, two_and_a_spare_node
+from tests.unit.core.harness import of
+
+
+def test_who_only_observes_tells_of_a_spare_node_that_would_be_given_up_once() -> None:
+    job = two_and_a_spare_node(observe=True)
+    job.tell(AgentSilent(node="c", silent_s=1.0))
+    answer(job, "silent")
+    job.let_time_pass(2.0)
+    [incident] = job.persisted("incident_closed")
+    assert incident["would"]["text"] == "would give up node c; no rank is touched" and not incident["victims"]
+    assert incident["resolution"] == "observed" and job.machine.state.over is None
+
+
+def test_who_only_observes_tells_of_a_lost_node_what_would_have_been_done() -> None:
+    job = two_and_a_spare_node(observe=True)
+    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.tell(WorkerExited(worker=0, status=UNWOUND_EXIT_CODE))  # its collectives failed
+    job.let_time_pass(1.0)
+    [incident] = job.persisted("incident_closed")
+    assert (incident["cause"], incident["resolution"]) == ("node", "observed")
+    assert [victim["rank"] for victim in incident["victims"]] == [2, 3]
+    assert incident["would"]["replacements"] == {"2": 4, "3": 5}
+    [end] = of(EndJob, job.past)
+    assert end.exit_code == 1 and "node b is lost" in end.reason
+    assert not of(KillWorker, job.past) and job.generation.number == 0
+
+
+def test_who_only_observes_ends_no_job_for_a_node_that_is_silent() -> None:
+    job = two_and_a_spare_node(observe=True)
+    job.tell(AgentSilent(node="b", silent_s=1.0))
+    answer(job, "silent")
+    job.let_time_pass(5.0)
+    [incident] = job.persisted("incident_closed")
+    assert incident["cause"] == "node" and not of(EndJob, job.past)
+    job.tell(AgentHeard(node="b"))
+    complain(job, 0)
+    job.let_time_pass(1.0)
+    assert "nobody died" in job.persisted("incident_closed")[-1]["reason"], "its return has ended that case"
+
+
+def test_who_only_observes_waits_for_an_agent_that_is_restarted() -> None:
+    job = two_and_a_spare_node(observe=True)
+    workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
+    job.tell(AgentDisconnected(node="b", reason="reset"))
+    answer(job, "refused")
+    job.let_time_pass(5.0)
+    job.tell(AgentJoined(node="b", slots=2, workers=workers, peer="b:8"))
+    job.let_time_pass(5.0)
+    assert not job.persisted("incident") and not of(EndJob, job.past)

@@ -1,0 +1,257 @@
+"""Promises of the controller's machine when it is made anew from its ledger: a controller that comes back."""
+
+from __future__ import annotations
+
+import pytest
+
+from keepstep.core.actions import (
+    Announce,
+    EndJob,
+    KillWorker,
+    Persist,
+    StartWorker,
+)
+from keepstep.core.events import (
+    AgentJoined,
+    AgentLost,
+    Complained,
+    Progressed,
+    Resumed,
+    UsageRefused,
+    WorkerFinished,
+    WorkerParked,
+    WorkerSuspected,
+)
+from keepstep.core.job.machine import JobConfig, JobMachine
+from tests.unit.core.detection.test_node_failure import cluster
+from tests.unit.core.harness import Job, learn, of, started, training
+
+
+def successor(job: Job, *living: int, **shift: float) -> Job:
+    """The next controller, to which the agent has come back with its workers."""
+    machine = JobMachine.resume(job.machine.config, of(Persist, job.past), **shift)
+    later = Job(machine)
+    later.now_s = job.now_s + 1.0 + shift.get("clock_shift_s", 0.0)
+    later.tell(AgentJoined(node="here", slots=4, workers=living))
+    return later
+
+
+def test_a_controller_that_comes_back_tells_the_newest_generation_again() -> None:
+    job = training()
+    job.die(1)
+    job.let_time_pass(0.02)
+    again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
+    [announce] = of(Announce, again.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3))))
+    assert announce.generation == job.generation
+    again.die(0)
+    again.let_time_pass(0.02)
+    assert of(StartWorker, again.past)[0].worker == 4, "a number is never given twice"
+    assert of(KillWorker, again.past) == [], "setup is over: the others stay"
+
+
+def test_a_controller_that_comes_back_finds_who_died_meanwhile() -> None:
+    job = training()
+    again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
+    again.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3)))
+    again.tell(WorkerParked(worker=3, readiness="hot"))
+    again.let_time_pass(0.02)
+    assert again.generation.ranks == (0, 3, 2)
+
+
+def test_an_end_that_was_written_but_not_carried_out_is_carried_out_by_the_next_controller() -> None:
+    job = started()
+    job.tell(UsageRefused(worker=1, message="no"))
+    again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
+    assert of(EndJob, again.tell(AgentJoined(node="here", slots=4)))[0].exit_code == 2
+
+
+def test_a_node_whose_agent_does_not_come_back_to_a_new_controller_is_lost() -> None:
+    job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
+    job.tell(AgentJoined(node="a", slots=1))
+    job.tell(AgentJoined(node="b", slots=2))
+    for worker in range(3):
+        job.tell(WorkerParked(worker=worker, readiness="warm"))
+    job.tell(Progressed(worker=0, generation=0, step=5, published=5))
+    again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
+    again.tell(AgentJoined(node="b", slots=1, workers=(1, 2)))
+    again.tell(WorkerParked(worker=2, readiness="warm"))
+    again.let_time_pass(31)
+    assert again.generation.ranks == (2, 1) and "its agent did not come back within 30 s" in again.said()
+
+
+def test_what_ended_while_the_controller_was_away_is_told_with_its_status() -> None:
+    job = training(spares=0)
+    again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
+    exited, finished = {0: 0, 1: 0, 2: 0}, (0, 1, 2)
+    again.tell(AgentJoined(node="here", slots=3, exited=exited, finished=finished))
+    assert of(EndJob, again.past)[0].exit_code == 0
+
+
+@pytest.mark.parametrize("told_first", ["death", "complaint"])
+def test_an_incident_counts_the_time_in_which_no_controller_was_there(told_first: str) -> None:
+    """Training had stood for ten seconds, and the incident was over after half a second."""
+    job = training()
+    again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    again.now_s = job.now_s + 10
+    complaint = Complained(
+        worker=0, generation=0, reason="connection closed", step=5, published=5, first_evidence_s=job.now_s
+    )
+    back = AgentJoined(node="here", slots=4, workers=(0, 2, 3), exited={1: -9})
+    for event in (back, complaint) if told_first == "death" else (complaint, back):
+        again.tell(event)
+    again.tell(WorkerParked(worker=3, readiness="hot"))
+    again.let_time_pass(0.5)
+    again.resume_all(step=6)
+    [closed] = again.persisted("incident_closed")
+    assert closed["total_s"] == pytest.approx(10.5, abs=0.1)
+    assert closed["phases_s"]["detect"] == pytest.approx(10, abs=0.1)
+
+
+def test_status_still_knows_the_processes_of_the_ranks() -> None:
+    job = training(spares=0)
+    again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    again.tell(AgentJoined(node="here", slots=3, workers=(0, 1, 2), pids={0: 100, 1: 101, 2: 102}))
+    assert [row["pid"] for row in again.machine.snapshot()["ranks"]] == [100, 101, 102]
+
+
+def test_how_a_worker_of_a_lost_node_ended_is_learnt_when_the_node_comes_back() -> None:
+    job = cluster({"a": 2, "b": 1}, world_size=3)
+    away = job.generation.ranks[-1]
+    for worker in job.generation.ranks[:-1]:
+        job.tell(WorkerFinished(worker=worker, step=10, generation=0))
+        job.die(worker, 0)
+    job.tell(AgentLost(node="b", reason="silence"))
+    job.tell(AgentJoined(node="b", slots=2, exited={away: 0}, finished=(away,)))
+    job.let_time_pass(60.0)
+    assert of(EndJob, job.past)[0].exit_code == 0, job.said()
+
+
+# ---- an incident that was open -----------------------------------------------------------------------
+
+
+def test_an_incident_that_was_open_is_closed_as_what_it_was() -> None:
+    job = training()
+    job.die(1)
+    job.let_time_pass(0.02)
+    assert job.generation.number == 1 and not job.persisted("incident_closed")
+    later = successor(job, 0, 2, 3)
+    assert "incident 1 is taken up again: rank 1: worker 1 was ended by SIGKILL" in later.said()
+    assert later.machine.snapshot()["state"] == "recovering"
+    learn(later, 0, 5, recomputed=1)
+    later.resume_all(6)
+    [closed] = later.persisted("incident_closed")
+    assert (closed["number"], closed["cause"], closed["resolution"]) == (1, "death", "rebuilt")
+    assert closed["replacements"] == {"1": 3} and closed["steps_recomputed"] == 1
+    assert 1.0 < closed["total_s"] < 1.2, "the time without a controller counts"
+    assert sum(closed["phases_s"].values()) == pytest.approx(closed["total_s"])
+
+
+def test_an_incident_that_was_dated_by_another_clock_keeps_its_length() -> None:
+    job = training()
+    job.die(1)
+    job.let_time_pass(0.02)
+    later = successor(job, 0, 2, 3, clock_shift_s=-50.0)
+    later.resume_all(6)
+    assert 1.0 < later.persisted("incident_closed")[0]["total_s"] < 1.2
+
+
+def test_a_death_that_was_written_down_and_not_answered_is_answered_by_the_next_controller() -> None:
+    job = training()
+    job.die(1)
+    assert job.generation.number == 0 and len(job.persisted("incident")) == 1
+    later = successor(job, 0, 2, 3)
+    later.tell(WorkerParked(worker=3, readiness="hot"))
+    later.let_time_pass(0.02)
+    assert later.generation.ranks == (0, 3, 2)
+    later.resume_all(6)
+    [closed] = later.persisted("incident_closed")
+    assert (closed["number"], closed["resolution"]) == (1, "rebuilt") and not later.persisted("incident")
+    [victim] = closed["victims"]
+    assert "ended by SIGKILL" in victim["reason"], "what was known of its end is kept"
+
+
+def test_a_suspect_that_the_dead_controller_did_not_end_is_ended_when_it_is_suspected_again() -> None:
+    job = training()
+    job.tell(WorkerSuspected(worker=1, reason="stopped for 1 s"))
+    later = successor(job, 0, 1, 2, 3)
+    later.tell(WorkerParked(worker=3, readiness="hot"))
+    for worker in (0, 1, 2):  # said again, and older than the failure
+        later.tell(Resumed(worker=worker, generation=0, step=1))
+    assert not later.persisted("incident_closed")
+    later.tell(WorkerSuspected(worker=1, reason="stopped for 3 s"))
+    later.let_time_pass(0.02)
+    later.resume_all(6)
+    [closed] = later.persisted("incident_closed")
+    assert (closed["number"], closed["cause"], closed["resolution"]) == (1, "suspicion", "rebuilt")
+
+
+@pytest.mark.parametrize(("generation", "resolution"), [(0, "unresolved"), (1, "rebuilt")])
+def test_an_incident_is_over_when_all_ranks_get_further_though_nobody_says_so(
+    generation: int, resolution: str
+) -> None:
+    job = training()
+    if generation:
+        job.die(1)
+        job.let_time_pass(0.02)
+    else:
+        job.tell(WorkerSuspected(worker=1, reason="stopped for 1 s"))
+    later = successor(job, *(0, 2, 3) if generation else (0, 1, 2, 3))
+    for published in (6, 7, 8):
+        assert not later.persisted("incident_closed")
+        step = published + 1
+        later.tell(Progressed(worker=0, generation=generation, step=step, published=published), after_s=5.0)
+    [closed] = later.persisted("incident_closed")
+    assert closed["resolution"] == resolution
+    assert later.machine.snapshot()["state"] == "running"
+
+
+def test_a_start_anew_that_was_under_way_is_told_as_one() -> None:
+    job = started()
+    job.die(1)
+    job.let_time_pass(0.02)
+    later = successor(job, 0, 2, 3)
+    for worker in (0, 2, 3):
+        later.die(worker)
+    for start in of(StartWorker, [*later.past, *later.let_time_pass(0.1)]):
+        later.tell(WorkerParked(worker=start.worker, readiness="warm"))
+    later.resume_all(1)
+    assert [body["resolution"] for body in later.persisted("incident_closed")] == ["restarted_in_setup"]
+
+
+def test_a_verdict_that_is_told_again_is_no_loss_of_the_steps_since() -> None:
+    job = training(published=20)
+    job.die(1)
+    job.let_time_pass(0.02)
+    later = successor(job, 0, 2, 3)
+    later.tell(Progressed(worker=0, generation=1, step=26, published=25))
+    for worker in (0, 2, 3):
+        learn(later, worker, 21)
+    later.resume_all(26)
+    [closed] = later.persisted("incident_closed")
+    assert closed["steps_lost"] == 0 and "committed steps are lost" not in later.said()
+
+
+def test_a_verdict_that_goes_back_is_told_by_the_next_controller_too() -> None:
+    job = training(published=20)
+    job.die(1)
+    job.let_time_pass(0.02)
+    later = successor(job, 0, 2, 3)
+    for worker in (0, 2, 3):
+        learn(later, worker, 15)
+    later.resume_all(16)
+    [closed] = later.persisted("incident_closed")
+    assert closed["steps_lost"] == 5
+    assert later.said().count("goes back from step 20 to 15") == 1
+
+
+def test_a_complaint_to_a_new_controller_waits_for_the_agents_that_are_on_their_way() -> None:
+    job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
+    later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    later.tell(AgentJoined(node="b", slots=1, workers=(2,), peer="b:7"))
+    later.tell(WorkerParked(worker=2, readiness="hot"))
+    later.tell(Complained(worker=0, generation=0, reason="connection reset"))
+    later.let_time_pass(1.0)
+    assert later.generation.number == 0, "its agent will say who has died"
+    later.tell(AgentJoined(node="a", slots=2, workers=(0,), peer="a:7"))
+    later.let_time_pass(0.02)
+    assert later.generation.ranks == (0, 2)

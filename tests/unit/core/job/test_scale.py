@@ -1,0 +1,60 @@
+"""A decision may cost what the job is large, never its square: a job of 16,384 ranks waits for it."""
+
+import random
+import time
+
+from benchmarks.control_core import core_decisions
+from keepstep.core.actions import Probe
+from keepstep.core.events import AgentDisconnected, AgentJoined
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.core.state.generations import changed_ranks, ranks_of
+from keepstep.core.state.membership import Worker
+from keepstep.core.state.rank_index import NodePlayers
+
+
+def test_eight_times_the_ranks_take_no_more_than_some_eight_times_as_long_to_decide():
+    small_s, large_s = (min(core_decisions(ranks, spares=32, decisions=12)) for ranks in (1024, 8192))
+    assert large_s < 24 * small_s, f"{small_s * 1e3:.2f} ms at 1,024 ranks, {large_s * 1e3:.2f} ms at 8,192"
+
+
+def test_what_is_told_by_changes_is_what_a_look_at_every_rank_finds() -> None:
+    chance, ranks, players = random.Random(7), tuple(range(1000)), NodePlayers()
+    workers = {
+        number: Worker(number=number, node=f"node{number // 8}", slot=number % 8) for number in range(2000)
+    }
+    for spare in range(1000, 1040):
+        before, changed = ranks, sorted(chance.sample(range(1000), spare % 3))
+        after = list(ranks)
+        for place, rank in enumerate(changed):
+            after[rank] = 2 * spare - 1000 + place
+        ranks = tuple(after)
+        assert changed_ranks(before, ranks) == changed
+        assert ranks_of([ranks[rank] for rank in changed], ranks) == changed
+        assert players.nodes_of(ranks, workers) == {workers[number].node for number in ranks}
+    assert players.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
+
+
+def test_of_eight_times_the_nodes_that_are_gone_at_once_each_costs_hardly_more() -> None:
+    """The controller's own network is cut, or comes back: thousands of connections end within a moment."""
+
+    def gone_s(nodes: int) -> float:
+        machine = JobMachine(JobConfig(world_size=1, job="j"))
+        for number in range(nodes):
+            machine.step(AgentJoined(node=f"n{number}", slots=1, peer="10.0.0.1:1"), 100.0)
+        began_s = time.process_time()
+        for number in range(nodes):
+            machine.step(AgentDisconnected(node=f"n{number}", reason="cut"), 100.0)
+        return time.process_time() - began_s
+
+    small_s, large_s = (min(gone_s(nodes) for _ in range(3)) for nodes in (256, 2048))
+    assert large_s < 24 * small_s, f"{small_s * 1e3:.0f} ms for 256 nodes, {large_s * 1e3:.0f} ms for 2,048"
+
+
+def test_those_who_look_for_a_node_come_from_all_over_a_large_job() -> None:
+    machine = JobMachine(JobConfig(world_size=1, job="j"))
+    for number in range(2048):
+        labels = {"zone": "z", "rack": f"r{number // 512}"}
+        machine.step(AgentJoined(node=f"n{number}", slots=1, labels=labels, peer="10.0.0.1:1"), 100.0)
+    actions = machine.step(AgentDisconnected(node="n0", reason="cut"), 101.0)
+    askers = [int(action.by[1:]) for action in actions if isinstance(action, Probe)]
+    assert len(askers) == 3 and all(number // 512 for number in askers)

@@ -1,0 +1,51 @@
+"""The few members whose times are kept are those that a look at every member would choose."""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import Any
+
+from keepstep.core.state.incident import MemberTimes
+
+COUNT = 4
+
+
+def test_what_is_put_together_for_a_few_is_what_each_had_told() -> None:
+    for seed in range(200):
+        chance = random.Random(seed)
+        times, each, now_s = MemberTimes(), dict[int, dict[str, Any]](), 0.0
+        for _ in range(chance.randrange(12)):
+            now_s += chance.choice((0.0, 0.1))
+            workers = chance.sample(range(10), chance.randint(1, 5))
+            match chance.choice(("voted", "received", "resumed")):
+                case "voted":
+                    took = {worker: chance.random() for worker in range(10)}
+                    times.voted(workers, took, {}, now_s)
+                    news = {n: {"connect_s": took[n], "vote_s": 0.0, "voted_s": now_s} for n in workers}
+                case "received":
+                    times.received(workers[0], {"transfer_s": now_s})
+                    news = {workers[0]: {"transfer_s": now_s}}
+                case _:
+                    times.resumed({worker: worker + 100 for worker in workers}, now_s)
+                    news = {worker: {"rank": worker + 100, "resumed_s": now_s} for worker in workers}
+            for worker, told in news.items():
+                each.setdefault(worker, {}).update(told)
+        slowest = sorted(
+            each, key=lambda n: ("transfer_s" in each[n], each[n].get("resumed_s", -1.0)), reverse=True
+        )
+        assert times.slowest(COUNT) == [{"worker": n, **each[n]} for n in slowest[:COUNT]], seed
+
+
+def test_thousands_that_resume_one_by_one_at_the_same_moment_cost_no_more_than_their_number() -> None:
+    def spent_s(count: int) -> float:
+        times, best_s = MemberTimes(), float("inf")
+        for worker in range(count):
+            times.resumed({worker: worker}, 1.0)
+        for _ in range(3):
+            began_s = time.process_time()
+            times.slowest(COUNT)
+            best_s = min(best_s, time.process_time() - began_s)
+        return best_s
+
+    assert spent_s(16_000) < 30 * spent_s(1_600)  # ten times the number; its square would be a hundred

@@ -1,0 +1,103 @@
+"""What the controller shows of a large job while it runs: few rows, and the same words as the whole picture gives."""
+
+from __future__ import annotations
+
+import io
+import time
+from typing import Any
+
+from rich.console import Console
+
+from keepstep.core.actions import StartWorker
+from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerParked
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.launcher import status_view
+from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.status import live_status
+from tests.unit.core.harness import Job, of
+
+SLOTS, SPARES = 8, 8
+
+
+def trained(nodes: int) -> Job:
+    """All ranks at step 50, but for the last one, which is a step behind."""
+    ranks = nodes * SLOTS - SPARES
+    job = Job(JobMachine(JobConfig(world_size=ranks, spares=SPARES, job="j", gather_s=0.0)))
+    for number in range(nodes):
+        job.tell(AgentJoined(node=f"n{number}", slots=SLOTS), after_s=0.0)
+    for order in of(StartWorker, list(job.past)):
+        job.tell(WorkerParked(worker=order.worker, readiness="warm"), after_s=0.0)
+    steps = dict.fromkeys(job.generation.ranks, 50) | {job.generation.ranks[-1]: 49}
+    job.tell(NodeProgressed(node="n0", generation=0, published=49, steps=steps))
+    return job
+
+
+def pictures(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The whole one, and the one that is made for the terminal."""
+    whole, small = (
+        live_status(job.machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
+        for most in (None, status_view.MAX_ROWS)
+    )
+    return whole, small
+
+
+def drawn(status: dict[str, Any]) -> str:
+    console = Console(width=160, record=True, file=io.StringIO())
+    console.print(status_view.draw_table(status))
+    return console.export_text()
+
+
+def test_a_small_picture_of_a_large_job_says_what_the_whole_one_says() -> None:
+    job = trained(nodes=80)
+    job.tell(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
+    job.tell(AgentDisconnected(node="n70", reason="gone"))
+    whole, small = pictures(job)
+    assert len(small["workers"]) < 2 * status_view.MAX_ROWS < len(whole["workers"])
+    assert len(small["workers"]) + small["workers_not_shown"] == len(whole["workers"])
+    assert small["step"] == whole["step"] == 49
+    assert status_view.progress_line(small) == status_view.progress_line(
+        whole
+    ) and "8 spares" in status_view.progress_line(small)
+    assert drawn(small) == drawn(whole)
+    assert "disconnected" in drawn(small) and "560-567" in drawn(small)
+
+
+def test_every_node_whose_agent_is_away_counts() -> None:
+    job = trained(nodes=100)
+    for number in range(90):
+        job.tell(AgentDisconnected(node=f"n{number}", reason="cut"))
+    whole, small = (status_view.standing_lines(picture) for picture in pictures(job))
+    assert small == whole and "... and 86 more" in small
+
+
+def test_a_small_job_is_pictured_whole() -> None:
+    whole, small = pictures(trained(nodes=3))
+    assert whole == small and "workers_not_shown" not in whole
+
+
+def test_whoever_has_died_is_in_the_small_picture() -> None:
+    job = trained(nodes=40)
+    for spare in job.machine.snapshot()["spares"]:
+        job.tell(WorkerExited(worker=spare["worker"], status=-9))
+    victim = job.generation.ranks[123]
+    job.tell(WorkerExited(worker=victim, status=-9, step=50))
+    _, small = pictures(job)
+    assert [row["rank"] for row in small["workers"] if row["state"] == "dead"] == [123]
+
+
+def test_many_nodes_that_are_well_take_one_line() -> None:
+    whole, _ = pictures(trained(nodes=status_view.MAX_ROWS + 1))
+    assert "65 nodes, all connected" in drawn(whole)
+
+
+def test_the_terminals_picture_costs_a_small_part_of_the_whole() -> None:
+    """While it is made nobody is heard, every second or so."""
+    machine = trained(nodes=400).machine
+
+    def spent_s(most: int | None) -> float:
+        began_s = time.process_time()
+        live_status(machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
+        return time.process_time() - began_s
+
+    small_s, whole_s = (min(spent_s(most) for _ in range(7)) for most in (status_view.MAX_ROWS, None))
+    assert 3 * small_s < whole_s, f"{small_s * 1e3:.1f} ms of {whole_s * 1e3:.1f} ms"

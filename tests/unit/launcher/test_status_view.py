@@ -1,0 +1,225 @@
+"""What `status` shows beside the ranks: nodes, spares, protection, records; whoever drew the picture."""
+
+from __future__ import annotations
+
+import io
+import time
+from typing import Any
+
+from rich.console import Console
+
+from keepstep.cli.commands.status import _picture
+from keepstep.core.actions import StartWorker
+from keepstep.core.events import AgentJoined, Progressed, WorkerParked
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.launcher import status_view
+from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.status import live_status
+from tests.unit.core.harness import Job, of
+
+
+def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
+    """The picture that the shipped machine gives of a job that has just started."""
+    job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j", nodes=nodes, ranks_per_node=2 // nodes)))
+    for number in range(nodes):
+        job.tell(
+            AgentJoined(node=f"n{number}", slots=2, labels={"rack": f"r{number}", "node_rank": str(number)})
+        )
+    for action in of(StartWorker, list(job.past)):
+        job.tell(WorkerParked(worker=action.worker, readiness="warm", pid=4000 + action.worker))
+    for spare in job.machine.snapshot()["spares"]:
+        job.tell(WorkerParked(worker=spare["worker"], readiness="hot"))
+    machine = job.machine
+    return {**live_status({**machine.snapshot(), **changes}, IncidentBook(), mode="run", started_s=0.0)}
+
+
+def drawn(value: dict[str, Any]) -> str:
+    console = Console(width=160, record=True, file=io.StringIO())
+    console.print(_picture(value))
+    return console.export_text()
+
+
+def test_nodes_are_listed_with_labels_ranks_and_spares() -> None:
+    shown = status()
+    assert [node["node"] for node in shown["nodes"]] == ["n0", "n1"]
+    assert sorted(rank for node in shown["nodes"] for rank in node["ranks"]) == [0, 1]
+    assert sum(node["spares"] for node in shown["nodes"]) == shown["spares"]["hot"] == 1
+    text = drawn(shown)
+    assert "rack=r1" in text and "spares: 1 hot" in text and "protection on" in text
+    assert all(str(4000 + worker["worker"]) in text for worker in shown["workers"])
+
+
+def test_a_replacement_without_its_state_does_not_set_the_job_back_to_step_0() -> None:
+    ranks = [{"worker": n, "rank": n, "node": "a", "slot": n, "step": step} for n, step in enumerate((93, 0))]
+    assert status(nodes=1, ranks=ranks)["step"] == 93
+    assert status(nodes=1)["step"] == 0
+
+
+def test_one_healthy_node_takes_no_table() -> None:
+    assert status_view.node_table(status(nodes=1)) is None
+
+
+def test_an_older_machine_without_nodes_is_still_shown() -> None:
+    machine = JobMachine(JobConfig(world_size=1, job="j"))
+    old = {name: value for name, value in machine.snapshot().items() if name != "nodes"}
+    shown = live_status(old, IncidentBook(), mode="run", started_s=0.0)
+    assert shown["nodes"] == [] and "setup" in drawn(shown)
+
+
+def test_nobody_is_called_a_spare_before_the_ranks_are_given_out() -> None:
+    job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j")))
+    job.tell(AgentJoined(node="a", slots=3))
+    shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
+    text = drawn(shown)
+    assert text.count("starting") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
+
+
+def test_protection_off_and_records_held_nowhere_else_are_said() -> None:
+    shield = {"on": False, "reason": "a self-check failed", "ranks": [1]}
+    text = drawn(status(protection=shield, unkept_ranks=[0, 1]))
+    assert "protection off for rank 1: a self-check failed" in text and "protection on" not in text
+    assert "records not held elsewhere: ranks 0-1" in text
+    assert "nothing is done" in drawn({**status(), "mode": "observe"})
+
+
+def test_a_large_world_lists_only_what_differs() -> None:
+    shown = status()
+    row = shown["workers"][0]
+    shown["workers"] = [{**row, "rank": n, "worker": n, "state": "playing", "step": 50} for n in range(2000)]
+    shown["workers"][7]["step"] = 3
+    shown["workers"][9]["state"] = "dead"
+    text = drawn(shown)
+    assert "2000 workers" in text and len(text.splitlines()) < 30
+
+
+def test_the_newest_incident_has_its_age_its_outcome_and_the_next_command() -> None:
+    incident = {
+        "number": 3,
+        "state": "closed",
+        "time_s": 1000.0,
+        "reason": "rank 1: worker 1 was ended by SIGKILL",
+        "resolution": "rebuilt",
+        "total_s": 0.25,
+        "steps_recomputed": 1,
+        "blame": {"kind": "outsider", "text": "rank 2 stood outside"},
+    }
+    assert status_view.incident_line(incident, asked=" --run r", now_s=1190.0).splitlines() == [
+        "incident 3, 3 min ago: rank 1: worker 1 was ended by SIGKILL",
+        "  rebuilt from live copies: 0.250 s, 0 steps lost, 1 recomputed",
+        "  rank 2 stood outside",
+        "  more: keepstep incidents show 3 --run r",
+    ]
+    assert "nobody" not in status_view.incident_line(
+        {**incident, "blame": {"kind": "nobody", "text": "nobody"}}
+    )
+    still = {**incident, "state": "open", "phases_s": {"detect": 0.5, "decide": 0.0}, "blame": None}
+    assert status_view.incident_line(still, now_s=1012.0).splitlines()[:2] == [
+        "incident 3, open for 12 s: rank 1: worker 1 was ended by SIGKILL",
+        "  so far: detect 0.500 s",
+    ]
+
+
+def test_a_dead_controller_is_told_with_what_goes_on_and_what_to_type() -> None:
+    lost = {
+        **status(),
+        "state": "lost",
+        "exit_code": None,
+        "silence": None,
+        "again": "cd /w && keepstep controller t.py",
+    }
+    text = drawn(lost)
+    assert "TRAINING GOES ON" in text and "\n  cd /w && keepstep controller t.py" in text
+    assert "THE OTHERS WAIT" in drawn({**lost, "ranks_beside": True})
+    heirs = {"heirs": ["b", "c"], "goes_on_at": None}
+    waits = drawn({**lost, **heirs})
+    assert waits.index("One of b, c should take its place") < waits.index("cd /w && keepstep controller t.py")
+    moved = drawn({**lost, **heirs, "goes_on_at": "http://10.0.0.2:1", "run_dir": "r d"})
+    assert (
+        "keepstep status --join http://10.0.0.2:1 --token-file 'r d/token'" in moved and "cd /w" not in moved
+    )
+    alone = drawn({**lost, "again": None})
+    assert "Its workers ended with it" in alone and "GOES ON" not in alone
+    silent = drawn({**lost, "state": "unreachable", "silence": "the controller at u does not answer"})
+    assert "does not answer" in silent and "--join HOST:PORT" in silent and "is gone" not in silent
+
+
+def test_spares_that_are_missing_are_told_with_what_that_means() -> None:
+    def line(wanted: int, slots_free: int = 0, **spares: int) -> str:
+        counts = {"hot": 0, "warm": 0, "starting": 0, **spares}
+        status = {"generation": 0, "spares": counts, "spares_wanted": wanted, "slots_free": slots_free}
+        [told] = status_view.standing_lines(status)
+        return told
+
+    assert line(2, hot=1, warm=1) == "spares: 1 hot, 1 warm"
+    assert line(2, hot=1, starting=1) == "spares: 1 hot, 1 starting of 2"
+    assert line(1, starting=1) == "spares: 1 starting of 1: until one is ready, a failure waits for its start"
+    assert line(1, slots_free=1).endswith("none of 1: until one is ready, a failure waits for its start")
+    assert line(1).endswith("none of 1, and no slot is free for one: bring a node (keepstep agent --join)")
+    assert line(0) == "spares: none"
+
+
+def test_an_agent_that_is_away_is_told_with_its_ranks_and_what_helps() -> None:
+    job = status()
+    job["nodes"][1]["state"] = "disconnected"
+    text = drawn(job)
+    assert "the agent of n1 is disconnected (ranks 1): start it again by the same command" in text
+    assert "n0 is" not in text
+
+
+def test_a_job_that_waits_says_for_what_and_until_when() -> None:
+    told = {"waiting_for": "a free slot for rank 1", "gives_up_s": 1540}
+    assert status_view.waiting_line(told, 1000.0).endswith(
+        "rank 1; in 9 min the job gives up, with exit code 75"
+    )
+    job = Job(JobMachine(JobConfig(world_size=2, spares=0, spare_timeout_s=600.0)))
+    job.now_s = time.monotonic()
+    job.tell(AgentJoined(node="a", slots=2))
+    for worker in (0, 1):
+        job.tell(WorkerParked(worker=worker, readiness="warm"))
+    job.tell(Progressed(worker=0, generation=0, step=5, published=5))
+    job.die(0)
+    job.let_time_pass(1.0)
+    shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
+    assert shown["waiting_for"] and abs(shown["gives_up_s"] - time.time() - 600) < 5
+
+
+def test_moves_drains_and_fill_jobs_have_a_line_each() -> None:
+    move = {"rank": 2, "target": 7, "stage": "preparing", "waits": "", "reason": "hot"}
+    waiting = {"rank": 1, "target": None, "stage": "asked", "waits": "a spare", "reason": "fan"}
+    lines = status_view.standing_lines(
+        {
+            "moves": [move, waiting],
+            "draining": {"b": "fan"},
+            "fill": [{"stage": "running"}, {"stage": "queued"}, {"stage": "queued"}],
+        }
+    )
+    assert lines == [
+        "rank 2 moves to worker 7: preparing (hot)",
+        "rank 1 moves: asked, waits for a spare (fan)",
+        "node b is drained: fan",
+        "fill jobs: 1 running, 2 queued",
+    ]
+
+
+def test_eight_times_the_nodes_take_no_more_than_some_eight_times_as_long_to_show() -> None:
+    """The controller shows its job to itself every second: then nobody is heard."""
+
+    def shown_s(nodes: int) -> float:
+        def workers(first: int, count: int) -> list[dict[str, Any]]:
+            return [
+                {"worker": n, "rank": n, "node": f"node{n // 8}", "slot": n % 8, "step": 1}
+                for n in range(first, first + count)
+            ]
+
+        ranks, spares = workers(0, 8 * nodes - 8), workers(8 * nodes - 8, 8)
+        places = [{"node": f"node{n}", "slots": 8} for n in range(nodes)]
+        facts = {"ranks": ranks, "spares": spares, "nodes": places, "world_size": len(ranks)}
+        told = dict.fromkeys(("job", "state", "generation", "published", "restarts", "ledger_lost", "reason"))
+        started_s = time.process_time()
+        picture = live_status({**told, "exit_code": None, **facts}, IncidentBook(), mode="run", started_s=0.0)
+        spent_s = time.process_time() - started_s
+        assert picture["nodes"][3]["ranks"] == list(range(24, 32)) and picture["nodes"][-1]["spares"] == 8
+        return spent_s
+
+    small_s, large_s = (min(shown_s(nodes) for _ in range(5)) for nodes in (256, 2048))
+    assert large_s < 24 * small_s, f"{small_s * 1e3:.2f} ms for 256 nodes, {large_s * 1e3:.2f} ms for 2,048"

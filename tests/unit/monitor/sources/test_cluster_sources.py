@@ -1,0 +1,297 @@
+"""Exporters, fabric adapters and schedulers as sources: each with what it reads, as it is written in the field."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.core.events import SignalSeen
+from keepstep.core.policy.engine import PolicyBook, Whereabouts
+from keepstep.core.policy.rules import Act, Policy
+from keepstep.monitor.source import NotHereError, Place, Source
+from keepstep.monitor.sources.infiniband import InfinibandSource
+from keepstep.monitor.sources.kubernetes import KubernetesSource
+from keepstep.monitor.sources.prometheus import PrometheusSource
+from keepstep.monitor.sources.slurm import SlurmSource
+from keepstep.wire.tls import TlsFiles
+from tests.support.certificates import Authority
+
+PLACE = Place("n0", 2)
+
+
+def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, Act]]:
+    """What the built-in policy does, with a rank on each of two slots."""
+    book, found = PolicyBook(Policy()), []
+    for index, signals in enumerate(polls):
+        for one in signals:
+            ranks = (0, 1) if one.slot is None else (one.slot,)
+            decision = book.judge(one, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * every_s)
+            if decision is not None:
+                book.settle(decision, index * every_s)
+                found.append((decision.rule.name, decision.action))
+    return found
+
+
+def loud(signals: list[SignalSeen]) -> set[tuple[str, str]]:
+    return {(one.device, one.kind) for one in signals if one.severity != "info"}
+
+
+@contextmanager
+def served(text: dict[str, str], tls: TlsFiles | None = None, *, token: str = "") -> Iterator[str]:
+    """An HTTP server that answers GET with what `text` holds for the path, to whoever shows the token."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = text.get(self.path, "").encode()
+            known = not token or self.headers["Authorization"] == f"Bearer {token}"
+            self.send_response(403 if not known else 200 if body else 404)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *args: Any) -> None:
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        if tls is not None:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(tls.cert, tls.key)
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield f"http{'s' if tls else ''}://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+# ---- Prometheus -----------------------------------------------------------------------------------------
+
+OF_GPU = (
+    '{{gpu="{gpu}",UUID="GPU-{gpu}",device="nvidia{gpu}",modelName="NVIDIA H100 80GB HBM3",Hostname="x"}}'
+)
+
+
+def exported(gpu: int, **values: float) -> str:
+    """DCGM's exporter about one GPU; counters as it types them."""
+    lines = []
+    for name, value in values.items():
+        kind = "counter" if name.endswith(("TOTAL", "COUNTER")) else "gauge"
+        metric = f"DCGM_FI_DEV_{name}"
+        lines.append(
+            f"# HELP {metric} words\n# TYPE {metric} {kind}\n{metric}{OF_GPU.format(gpu=gpu)} {value}\n"
+        )
+    return "".join(lines)
+
+
+def test_dcgms_exporter_is_read_and_judged_like_the_driver_itself() -> None:
+    well = {
+        "GPU_TEMP": 60, "SLOWDOWN_TEMP": 87, "MEMORY_TEMP": 70, "MEM_MAX_OP_TEMP": 95, "XID_ERRORS": 31,
+        "ROW_REMAP_FAILURE": 0, "CLOCKS_EVENT_REASONS": 4, "PCIE_REPLAY_COUNTER": 3, "ECC_DBE_VOL_TOTAL": 1,
+        "NVLINK_RECOVERY_ERROR_COUNT_TOTAL": 2, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 5, "SM_CLOCK": 1980,
+    }  # fmt: skip
+    calm = {name: value for name, value in well.items() if name != "XID_ERRORS"}  # it never had one
+    hot = well | {"GPU_TEMP": 88, "CLOCKS_EVENT_REASONS": 0x40, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 6}
+    text: dict[str, str] = {}
+    with served(text) as address:
+        made = PrometheusSource(PLACE, f"{address}/metrics")
+        made.start()
+        polls = []
+        for one, two in ((well, calm), (hot, calm), (hot, calm | {"XID_ERRORS": 94}), (hot, well)):
+            text["/metrics"] = exported(0, **one) + exported(1, **two) + exported(2, **hot)
+            polls.append(list(made.poll(0.0)))
+    assert loud(polls[0]) == set()  # an old Xid and old errors are history
+    assert loud(polls[1]) == {("gpu0", "temperature"), ("gpu0", "clocks_thermal"), ("gpu0", "nvlink_errors")}
+    links = {one.device: one.value for one in polls[1] if one.kind == "nvlink_errors"}
+    assert links == {"gpu0": 8.0, "gpu1": 7.0, "gpu2": 8.0}
+    assert [(one.code, one.slot) for one in polls[2] if one.kind == "xid"] == [(94, 1)]
+    assert {one.slot for one in polls[3] if one.device == "gpu2"} == {None}  # hot, and nobody's here
+    assert sorted(set(actions(polls[1:]))) == [
+        ("clocks-heat", Act.MIGRATE),
+        ("others", Act.ALERT),
+        ("temperature", Act.MIGRATE),
+        ("xid-application", Act.IGNORE),
+        ("xid-suspect", Act.REBUILD),
+    ]
+
+
+def test_any_exporters_metrics_become_signals_under_names_of_your_choice(tmp_path: Path) -> None:
+    file = tmp_path / "node.prom"
+    made = PrometheusSource(
+        PLACE, str(file), {"node_edac_uncorrectable_errors_total": "edac", "fan_rpm": "fan"}
+    )
+    made.start()
+    polls = []
+    for errors in (1, 2):
+        file.write_text(
+            "# TYPE node_edac_uncorrectable_errors_total counter\n"
+            f'node_edac_uncorrectable_errors_total{{controller="0"}} {errors}\n'
+            "# TYPE fan_rpm gauge\nfan_rpm 900\nfan_rpm_max NaN\nnode_load1 3\n"
+        )
+        polls.append([(s.kind, s.device, s.value, s.severity) for s in made.poll(0.0)])
+    assert polls[0] == [("fan", "", 900.0, "info"), ("edac", "controller=0", 1.0, "info")]
+    assert polls[1] == [("fan", "", 900.0, "info"), ("edac", "controller=0", 2.0, "warn")]
+    file.write_text("<html>")
+    with pytest.raises(ValueError):
+        list(made.poll(0.0))
+
+
+# ---- InfiniBand -----------------------------------------------------------------------------------------
+
+
+def test_ports_that_flap_are_loud_and_one_that_was_never_up_is_not(tmp_path: Path) -> None:
+    def write(port: str, state: str, **counters: int) -> None:
+        (tmp_path / port / "counters").mkdir(parents=True, exist_ok=True)
+        (tmp_path / port / "state").write_text(state + "\n")
+        for name, value in counters.items():
+            (tmp_path / port / "counters" / name).write_text(f"{value}\n")
+
+    made = InfinibandSource(PLACE, tmp_path)
+    with pytest.raises(NotHereError, match="an InfiniBand or RoCE adapter"):
+        made.start()
+    write("mlx5_0/ports/1", "4: ACTIVE", link_downed=3, symbol_error=100, link_error_recovery=0)
+    write("mlx5_1/ports/1", "1: DOWN", link_downed=0)
+    made.start()
+    polls = [list(made.poll(0.0))]
+    write("mlx5_0/ports/1", "1: DOWN", link_downed=4, symbol_error=109)
+    polls.append(list(made.poll(10.0)))
+    write("mlx5_0/ports/1", "4: ACTIVE", symbol_error=119)
+    polls.append(list(made.poll(20.0)))
+    assert [loud(poll) for poll in polls] == [
+        set(),
+        {("mlx5_0/1", "link_downed"), ("mlx5_0/1", "port_state")},
+        {("mlx5_0/1", "symbol_error")},
+    ]
+    assert actions(polls) == []  # once is not again and again
+    write("mlx5_0/ports/1", "1: DOWN", link_downed=5)
+    polls += [list(made.poll(30.0)) for _ in range(4)]
+    assert actions(polls) == [("link-flaps", Act.DRAIN)]
+
+
+# ---- Slurm ----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A command of that name which the test writes."""
+    command = tmp_path / "bin" / "scontrol"
+    command.parent.mkdir()
+    command.touch(0o755)
+    monkeypatch.setenv("PATH", f"{command.parent}:{os.environ['PATH']}")
+    return command
+
+
+def test_a_node_that_slurm_drains_is_emptied_and_the_reason_is_told(scontrol: Path) -> None:
+    made = SlurmSource(PLACE, "n17")
+    polls = []
+    for state in ("ALLOCATED", "MIXED+DRAIN", "DOWN*+NOT_RESPONDING", "IDLE+FAIL", "IDLE+PLANNED"):
+        reason = (
+            ""
+            if state in ("ALLOCATED", "IDLE+PLANNED")
+            else " Reason=fan 2 stands still [root@2026-12-17T07:29:36]"
+        )
+        scontrol.write_text(
+            f'#!/bin/sh\n[ "$4" = n17 ] || exit 1\necho "NodeName=n17 CPUTot=2 State={state} Weight=1{reason}"\n'
+        )
+        made.start()
+        polls.append(list(made.poll(0.0)))
+    assert [(one.severity, one.detail) for [one] in polls] == [
+        ("info", "ALLOCATED"),
+        ("warn", "MIXED+DRAIN: fan 2 stands still"),
+        ("warn", "DOWN*+NOT_RESPONDING: fan 2 stands still"),
+        ("warn", "IDLE+FAIL: fan 2 stands still"),
+        ("info", "IDLE+PLANNED"),
+    ]
+    assert actions(polls) == [("slurm-node", Act.DRAIN)]
+
+
+def test_a_slurm_that_hangs_has_a_deadline_and_one_that_knows_no_such_node_is_not_here(
+    scontrol: Path,
+) -> None:
+    made = SlurmSource(PLACE, "n17", timeout_s=0.05)
+    scontrol.write_text("#!/bin/sh\nexec sleep 60\n")
+    began_s = time.monotonic()
+    made.start()  # it may come back
+    with pytest.raises(TimeoutError, match="did not answer within"):
+        list(made.poll(0.0))
+    assert time.monotonic() - began_s < 5
+    scontrol.write_text("#!/bin/sh\necho 'Node n17 not found' >&2\nexit 1\n")
+    with pytest.raises(NotHereError, match=r"a Slurm that knows n17 .Node n17 not found"):
+        SlurmSource(PLACE, "n17").start()
+
+
+# ---- Kubernetes -----------------------------------------------------------------------------------------
+
+
+def node_object(*taints: str, **conditions: str) -> str:
+    spec = {"taints": [dict(zip(("key", "effect"), taint.split(":"), strict=True)) for taint in taints]}
+    found = [{"type": name, "status": status, "reason": "Because"} for name, status in conditions.items()]
+    return json.dumps({"kind": "Node", "spec": spec if taints else {}, "status": {"conditions": found}})
+
+
+def test_a_cordoned_node_is_emptied_and_the_taints_that_it_always_has_are_not() -> None:
+    usual, cordon = "nvidia.com/gpu:NoSchedule", "node.kubernetes.io/unschedulable:NoSchedule"
+    pressure = "node.kubernetes.io/memory-pressure:NoSchedule"
+    text = {"/node": node_object(usual, Ready="True", MemoryPressure="False")}
+    with served(text) as address:
+        made = KubernetesSource(PLACE, f"{address}/node")
+        made.start()
+        polls = [list(made.poll(0.0))]
+        text["/node"] = node_object(usual, pressure, Ready="True", MemoryPressure="True")
+        polls.append(list(made.poll(0.0)))
+        text["/node"] = node_object(usual, cordon, Ready="Unknown", MemoryPressure="False")
+        polls.append(list(made.poll(0.0)))
+    assert loud(polls[0]) == set()
+    assert loud(polls[1]) == {("MemoryPressure", "condition")}
+    assert loud(polls[2]) == {(cordon, "taint"), ("Ready", "condition")}
+    assert actions(polls[:2]) == [("others", Act.ALERT)]
+    assert ("kubernetes-node", Act.DRAIN) in actions(polls)
+
+
+def test_in_a_pod_the_node_is_read_with_the_pods_own_account(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("NODE_NAME", "KUBERNETES_SERVICE_HOST"):
+        monkeypatch.delenv(name, raising=False)
+    authority = Authority(tmp_path / "authority")
+    account = tmp_path / "account"
+    account.mkdir()
+    (account / "token").write_text("a-token\n")
+    (account / "ca.crt").write_bytes(authority.certificate.read_bytes())
+    with pytest.raises(NotHereError, match="a pod of Kubernetes"):
+        KubernetesSource(PLACE, account=account).start()
+    text = {"/api/v1/nodes/n17": node_object(Ready="True")}
+    with served(text, authority.issue("api"), token="a-token") as address:
+        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+        monkeypatch.setenv("KUBERNETES_SERVICE_PORT", address.rpartition(":")[2])
+        with pytest.raises(NotHereError, match="NODE_NAME"):
+            KubernetesSource(PLACE, account=account).start()
+        monkeypatch.setenv("NODE_NAME", "n17")
+        made = KubernetesSource(PLACE, account=account)
+        made.start()
+        assert [(one.device, one.severity) for one in made.poll(0.0)] == [("Ready", "info")]
+        (account / "token").write_text("another")  # no right to read nodes
+        with pytest.raises(NotHereError, match=r"permission to read the node n17 .*403"):
+            KubernetesSource(PLACE, account=account).start()
+
+
+@pytest.mark.parametrize("made", [PrometheusSource(PLACE, ""), KubernetesSource(PLACE, "/none")])
+def test_what_was_not_set_up_is_quiet_and_what_is_not_there_yet_is_a_failure_to_read(made: Source) -> None:
+    if isinstance(made, PrometheusSource):
+        with pytest.raises(NotHereError, match="url or file"):
+            made.start()
+    else:
+        made.start()
+        with pytest.raises(OSError):
+            list(made.poll(0.0))

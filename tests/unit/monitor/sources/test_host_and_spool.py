@@ -1,0 +1,125 @@
+"""The machine itself as a source, and the directory that a site's own checks drop reports into."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from keepstep.core.events import OTHERS
+from keepstep.monitor.source import Place
+from keepstep.monitor.sources.host import HostSource
+from keepstep.monitor.sources.spool import MAX_FILE_BYTES, DroppedReports
+
+
+def test_the_host_tells_memory_disks_pressure_and_only_real_jumps_of_its_clock(tmp_path: Path) -> None:
+    offsets = iter([100.0, 100.1, 103.1])
+    pressure = tmp_path / "memory"
+    pressure.write_text(
+        "some avg10=50.00 avg60=0.00 avg300=0.00 total=1\nfull avg10=35.00 avg60=0 avg300=0 total=1\n"
+    )
+    made = HostSource(
+        Place("n1"), (tmp_path, tmp_path / "gone"), pressure=pressure, offset_s=lambda: next(offsets)
+    )
+    made.start()
+    first = {s.kind: s for s in made.poll(0.0)}
+    assert 0 < (first["memory_used"].value or 0) < 1
+    assert (first["memory_pressure"].value, first["memory_pressure"].severity) == (0.35, "warn")
+    assert first["disk_used"].device == str(tmp_path)
+    assert "clock_jump" not in first
+    second = {s.kind: s for s in made.poll(5.0)}
+    assert round(second["clock_jump"].value or 0, 6) == 3.0
+
+
+def test_a_full_disk_and_a_sensor_at_its_own_limit_are_loud(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sensor(label: str, current: float, critical: float | None) -> SimpleNamespace:
+        return SimpleNamespace(label=label, current=current, high=50.0, critical=critical)
+
+    sensors = {
+        "coretemp": [sensor("Core 0", 101.0, 100.0), sensor("Core 1", 99.0, 100.0)],
+        "nvme": [sensor("", 90.0, None)],  # without a critical limit a temperature means nothing
+    }
+    shares = iter([94.0, 96.0, 99.5])
+    monkeypatch.setattr(psutil, "sensors_temperatures", lambda: sensors)
+    monkeypatch.setattr(psutil, "disk_usage", lambda folder: SimpleNamespace(percent=next(shares)))
+    made = HostSource(Place("n1"), (tmp_path,))
+    made.start()
+    polls = [list(made.poll(at_s)) for at_s in (0.0, 5.0, 10.0)]
+    disks = [(s.value, s.severity) for poll in polls for s in poll if s.kind == "disk_used"]
+    assert disks == [(0.94, "info"), (0.96, "warn"), (0.995, "critical")]
+    heat = [(s.device, s.value, s.limit, s.severity) for s in polls[0] if s.kind == "temperature"]
+    assert heat == [("coretemp/Core 0", 101.0, 100.0, "warn"), ("coretemp/Core 1", 99.0, 100.0, "info")]
+
+
+def drop(folder: Path, name: str, body: object) -> None:
+    (folder / f".{name}").write_text(json.dumps(body))
+    (folder / f".{name}").rename(folder / f"{name}.json")
+
+
+def test_reports_are_taken_in_order_and_removed(tmp_path: Path) -> None:
+    folder = tmp_path / "health" / "n1"
+    made = DroppedReports(Place("n1", slots=4), folder)
+    made.start()
+    assert folder.stat().st_mode & 0o077 == 0
+    drop(folder, "1", {"kind": "nhc", "gpu": 3, "severity": "critical", "detail": "fan 2 stands still"})
+    drop(folder, "2", {"kind": "nhc", "gpu": 7, "value": 3})
+    (folder / ".half").write_text('{"kind"')  # not renamed yet
+    first, second = made.poll(0.0)
+    assert (first.source, first.kind, first.slot, first.device, first.severity) == (
+        "report", "nhc", 3, "gpu3", "critical",
+    )  # fmt: skip
+    assert (second.slot, second.value, second.severity) == (None, 3.0, "info")
+    assert second.whose == OTHERS  # no slot uses that GPU
+    assert [p.name for p in folder.iterdir()] == [".half"]
+    assert list(made.poll(1.0)) == []
+
+
+def test_what_is_no_report_is_told_and_removed_and_holds_up_nothing(tmp_path: Path) -> None:
+    made = DroppedReports(Place("n1"), tmp_path)
+    made.start()
+    secret = tmp_path / "secret"
+    secret.write_text('{"kind": "stolen"}')
+    (tmp_path / "1.json").symlink_to(secret)
+    os.mkfifo(tmp_path / "2.json")
+    (tmp_path / "3.json").write_text("x" * (MAX_FILE_BYTES + 1))
+    (tmp_path / "4.json").write_text("[" * 50_000)
+    drop(tmp_path, "5", {"kind": "nhc", "node": "another"})
+    drop(tmp_path, "6", {"kind": "nhc", "severity": "dreadful"})
+    drop(tmp_path, "7", {"kind": "good"})
+    found = list(made.poll(0.0))
+    assert [s.kind for s in found] == ["unreadable"] * 6 + ["good"]
+    assert {s.severity for s in found[:6]} == {"info"}
+    assert secret.exists() and [p.name for p in tmp_path.iterdir()] == ["secret"]
+
+
+def test_the_command_drops_a_report_without_a_controller(tmp_path: Path) -> None:
+    made = DroppedReports(Place("n1", slots=2), tmp_path)
+    made.start()
+    line = [
+        "health",
+        "report",
+        "--dir",
+        str(tmp_path),
+        "--gpu",
+        "1",
+        "--kind",
+        "my-check",
+        "--detail",
+        "slow",
+    ]
+    subprocess.run([sys.executable, "-m", "keepstep", *line], check=True, timeout=60)
+    (found,) = made.poll(0.0)
+    assert (found.kind, found.slot, found.severity, found.detail) == ("my-check", 1, "warn", "slow")
+    wrong = subprocess.run(
+        [sys.executable, "-m", "keepstep", *line, "--severity", "loud"],
+        timeout=60, capture_output=True, text=True,
+    )  # fmt: skip
+    assert wrong.returncode == 2 and "severity must be info, warn, critical" in wrong.stderr

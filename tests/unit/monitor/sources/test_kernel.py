@@ -1,0 +1,132 @@
+"""The kernel's log as a source: Xid lines found among noise, through rotation, each once."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from keepstep.core.events import UNKNOWN, SignalSeen
+from keepstep.core.policy.engine import Decision, PolicyBook, Whereabouts
+from keepstep.core.policy.rules import Act, Policy
+from keepstep.monitor.readers import MAX_LINE_BYTES, FileLines
+from keepstep.monitor.source import NotHereError, Place
+from keepstep.monitor.sources.kernel import KMSG, KernelSource
+
+XID = "Dec  7 09:00:00 n1 kernel: [  12.5] NVRM: Xid (PCI:0000:3b:00): 79, pid=1234, name=python, GPU has fallen off the bus."
+
+
+def source(tmp_path: Path) -> tuple[KernelSource, Path]:
+    log, gpus = tmp_path / "kern.log", tmp_path / "gpus"
+    for bus in ("0000:3b:00.0", "0000:18:00.0"):
+        (gpus / bus).mkdir(parents=True)
+    log.write_text("an old line\n" + XID + "\n")
+    made = KernelSource(Place("n1", slots=2), log, gpus=gpus)
+    made.start()
+    return made, log
+
+
+def add(log: Path, text: str) -> None:
+    with log.open("a") as file:
+        file.write(text)
+
+
+def test_an_xid_is_told_once_with_its_gpu_and_what_was_there_before_is_history(tmp_path: Path) -> None:
+    made, log = source(tmp_path)
+    assert list(made.poll(0.0)) == []
+    add(log, "usb 1-1: new device\n" + XID + "\nNVRM: loading driver\nNVRM: Xid (PCI:bad): 79\n")
+    (found,) = made.poll(1.0)
+    assert (found.kind, found.code, found.slot, found.device, found.severity) == (
+        "xid", 79, 1, "gpu1", "critical",
+    )  # fmt: skip
+    assert "fallen off the bus" in found.detail
+    assert list(made.poll(2.0)) == []
+    made.close()
+
+
+def test_a_line_counts_when_it_is_whole(tmp_path: Path) -> None:
+    made, log = source(tmp_path)
+    add(log, XID[:70])
+    assert list(made.poll(0.0)) == []
+    add(log, XID[70:] + "\n")
+    assert [s.code for s in made.poll(1.0)] == [79]
+    made.close()
+
+
+def test_rotation_loses_nothing_and_repeats_nothing(tmp_path: Path) -> None:
+    made, log = source(tmp_path)
+    add(log, XID.replace(": 79,", ": 13,") + "\n")
+    log.rename(tmp_path / "kern.log.1")  # written before anybody looked
+    assert [(s.code, s.severity) for s in made.poll(0.0)] == [(13, "warn")]
+    assert list(made.poll(1.0)) == []  # for a while there is no file
+    log.write_text(XID.replace(": 79,", ": 94,") + "\n")
+    assert [s.code for s in made.poll(2.0)] == [94]
+    log.write_text(XID.replace(": 79,", ": 9,") + "\n")  # copy-and-truncate: shorter than what was read
+    assert [s.code for s in made.poll(3.0)] == [9]
+    made.close()
+
+
+def test_bytes_that_are_no_text_and_endless_lines_are_noise(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_bytes(b"")
+    lines = FileLines(log)
+    lines.open()
+    with log.open("ab") as file:
+        file.write(b"\xff\xfe\n" + b"x" * (3 * MAX_LINE_BYTES) + b"\nlast\n")
+    found = list(lines.new())
+    assert found[-1] == "last" and len(found) == 3 and max(map(len, found)) <= MAX_LINE_BYTES
+    lines.close()
+
+
+def test_a_log_that_may_not_be_read_is_one_line(tmp_path: Path) -> None:
+    made = KernelSource(Place("n1"), tmp_path / "none")
+    with pytest.raises(NotHereError, match=r"permission to read .*none"):
+        made.start()
+    made.close()
+
+
+def decided(signal: SignalSeen) -> Decision | None:
+    """By the built-in policy, with a rank on each of the node's two slots."""
+    ranks = (0, 1) if signal.slot is None else (signal.slot,)
+    return PolicyBook(Policy()).judge(signal, Whereabouts(ranks=ranks, node_ranks=(0, 1)), 0.0)
+
+
+def test_a_strangers_gpu_costs_nothing_and_one_that_cannot_be_told_is_an_alert(tmp_path: Path) -> None:
+    made, log = source(tmp_path)
+    made._place = Place("n1", 2, ("0",))  # GPU 1 is not the job's
+    add(log, XID + "\n" + XID.replace("3b:00", "18:00") + "\n" + XID.replace("3b:00", "99:00") + "\n")
+    strangers, ours, unknown = made.poll(0.0)
+    assert (strangers.device, strangers.slot, strangers.severity) == ("gpu1", None, "info")
+    assert decided(strangers) is None
+    rebuilt, told = decided(ours), decided(unknown)
+    assert rebuilt is not None and told is not None
+    assert (rebuilt.did, rebuilt.ranks) == (Act.REBUILD, (0, 1)) and ours.slot == 0  # 79 takes the node along
+    assert (told.did, told.ranks) == (Act.ALERT, ()) and "nobody can tell which slot" in told.refused
+    made.close()
+
+
+def test_the_kernels_own_ring_is_read(tmp_path: Path) -> None:
+    made = KernelSource(Place("n1"))
+    try:
+        made.start()
+        descriptor = os.open(KMSG, os.O_WRONLY)
+    except (NotHereError, OSError) as error:
+        pytest.skip(f"this kernel's log may not be used: {error}")
+    with os.fdopen(descriptor, "wb", buffering=0) as ring:
+        mark = f"a test of keepstep, {os.getpid()}"
+        ring.write(b"nothing of interest\n")
+        ring.write(f"NVRM: Xid (PCI:0000:99:00): 13, {mark}\n".encode())
+    found = [signal for signal in made.poll(0.0) if mark in signal.detail]
+    assert [(signal.kind, signal.code) for signal in found] == [("xid", 13)]
+    assert not [signal for signal in made.poll(1.0) if mark in signal.detail]
+    made.close()
+
+
+def test_machine_checks_and_an_xid_of_an_unknown_gpu(tmp_path: Path) -> None:
+    made, log = source(tmp_path)
+    add(log, "mce: [Hardware Error]: Machine check events logged\nNVRM: Xid (PCI:00000000:99:00): 154, x\n")
+    check, xid = made.poll(0.0)
+    assert check.kind == "machine_check" and check.slot is None
+    assert (xid.code, xid.slot, xid.device, xid.whose) == (154, None, "00000000:99:00", UNKNOWN)
+    made.close()

@@ -1,0 +1,304 @@
+"""NVML through the real binding: nvidia-ml-py on a libnvidia-ml.so.1 of our own, whose GPUs are as a file says."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.core.events import SignalSeen
+from keepstep.core.policy.engine import PolicyBook, Whereabouts
+from keepstep.core.policy.rules import Act, Policy
+from keepstep.monitor.sources.nvml import READ_S, NvmlSource
+
+HERE = Path(__file__).parent
+# In a process of its own: the binding keeps the library that it loaded first. One state a line in, signals out.
+READER = f"""
+import dataclasses, json, os, sys
+from keepstep.core.devices import visible_devices
+from keepstep.monitor.gpus import cards
+from keepstep.monitor.sources.nvml import NvmlSource
+from keepstep.monitor.source import NotHereError, Place
+source = NvmlSource(Place("n0", int(os.environ.get("SLOTS", 2)), visible_devices(os.environ.get("VISIBLE"))))
+now_s = 0.0
+for line in sys.stdin:
+    with open(os.environ["FAKE_NVML"], "w") as file:
+        file.write("".join(f"{{name}} {{value}}\\n" for name, value in json.loads(line).items()))
+    if not now_s:
+        try:
+            source.start()
+        except NotHereError as error:
+            sys.exit(f"lacks {{error}}")
+    now_s += {READ_S}
+    print(json.dumps([dataclasses.asdict(one) for one in source.poll(now_s)]), flush=True)
+    if os.environ.get("CARDS"):
+        print(json.dumps([dataclasses.asdict(one) for one in cards()]), flush=True)
+source.close()
+"""
+
+
+class Machine:
+    """GPUs as the test says, and what the source makes of them."""
+
+    def __init__(self, folder: Path, library: Path, **environment: str) -> None:
+        self.process = subprocess.Popen(
+            [sys.executable, "-c", READER],
+            env={
+                **os.environ,
+                "LD_LIBRARY_PATH": str(library),
+                "FAKE_NVML": str(folder / "gpus"),
+                **environment,
+            },
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def read(self, **state: int) -> list[SignalSeen]:
+        assert self.process.stdin is not None and self.process.stdout is not None
+        self.process.stdin.write(
+            json.dumps({name.replace("_at_", "."): v for name, v in state.items()}) + "\n"
+        )
+        self.process.stdin.flush()
+        line = self.process.stdout.readline()
+        assert line, self.process.stderr and self.process.stderr.read()
+        return [SignalSeen(**one) for one in json.loads(line)]
+
+
+def gpu(number: int, **state: int) -> dict[str, int]:
+    """The lines about one GPU."""
+    return {f"{number}_at_{name}": value for name, value in state.items()}
+
+
+def event(number: int, device: int, kind: int, data: int) -> dict[str, int]:
+    return {f"event_at_{number}": device * 10_000_000_000 + kind * 100_000 + data}
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("nvml")
+    compile_library(folder / "libnvidia-ml.so.1")
+    return folder
+
+
+def compile_library(path: Path) -> None:
+    """The driver's library, of our own."""
+    line = ["cc", "-shared", "-fPIC", "-w", "-o", str(path), str(HERE / "fake_nvml.c")]
+    subprocess.run(line, check=True, timeout=60)
+
+
+@pytest.fixture
+def machine(tmp_path: Path, library: Path) -> Iterator[Machine]:
+    found = Machine(tmp_path, library)
+    yield found
+    with found.process:
+        found.process.kill()
+
+
+def shown(signals: list[SignalSeen], device: str) -> dict[str, tuple[Any, ...]]:
+    return {one.kind: (one.severity, one.value, one.limit) for one in signals if one.device == device}
+
+
+def actions(readings: list[list[SignalSeen]]) -> list[tuple[str, Act]]:
+    """What the built-in policy does, with a rank on each of the two slots."""
+    book = PolicyBook(Policy())
+    found = []
+    for index, signals in enumerate(readings):
+        for one in signals:
+            ranks = () if one.slot is None else (one.slot,)
+            decision = book.judge(one, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * READ_S)
+            if decision is not None:
+                book.settle(decision, index * READ_S)
+                found.append((decision.rule.name, decision.action))
+    return found
+
+
+WELL = {
+    "temperature": 60,
+    "slowdown": 87,
+    "field82": 70,
+    "memory_max": 95,
+    "rows_pending": 0,
+    "rows_failed": 0,
+    "sram_threshold": 0,
+    "clocks": 0x4,
+    "ecc_volatile": 0,
+    "ecc_aggregate": 7,
+    "link_recoveries": 1,
+    "link_crc": 2,
+    "replays": 40,
+    "memory_used": 93,
+}
+
+
+def test_a_sound_gpu_is_shown_and_nothing_about_it_is_loud(machine: Machine) -> None:
+    for _ in range(2):
+        signals = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
+    assert {one.severity for one in signals} == {"info"}
+    assert {one.kind for one in signals} == set(NvmlSource.kinds) - {"xid", "vanished"}
+    assert {(one.device, one.slot) for one in signals} == {
+        *(("gpu0", 0), ("gpu0/memory", 0), ("gpu1", 1), ("gpu1/memory", 1))
+    }
+    assert shown(signals, "gpu1")["temperature"] == ("info", 60.0, 87.0)
+    assert shown(signals, "gpu1/memory")["temperature"] == ("info", 70.0, 95.0)
+    assert shown(signals, "gpu1")["memory_used"] == ("info", 0.93, None)
+    assert shown(signals, "gpu1")["nvlink_errors"] == ("info", 6.0, None)  # of two links
+    assert actions([signals] * 8) == []
+
+
+def test_what_a_device_does_not_support_is_left_out(machine: Machine) -> None:
+    signals = machine.read(gpus=1, **gpu(0, temperature=50))
+    assert {one.kind: one.limit for one in signals} == {"temperature": None}
+
+
+def test_heat_is_judged_by_the_devices_own_limit_or_its_margin_and_moves_the_rank_once_it_lasts(
+    machine: Machine,
+) -> None:
+    hot = WELL | {"temperature": 88}
+    far = {"temperature": 88, "margin": 10}  # knows no limit, only how far it is
+    readings = [machine.read(gpus=2, **gpu(0, **hot), **gpu(1, **far)) for _ in range(4)]
+    assert shown(readings[0], "gpu0")["temperature"] == ("warn", 88.0, 87.0)
+    assert shown(readings[0], "gpu1")["temperature"] == ("info", 88.0, 98.0)
+    assert actions(readings[:2]) == []
+    assert actions(readings) == [("temperature", Act.MIGRATE)]
+    near = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, temperature=88, margin=0))
+    assert shown(near, "gpu1")["temperature"] == ("warn", 88.0, 88.0)
+
+
+@pytest.mark.parametrize(
+    ("state", "kind", "rule"),
+    [
+        ({"rows_pending": 1}, "row_remap_pending", "row-remap-pending"),
+        ({"rows_failed": 1}, "row_remap_failed", "row-remap-failed"),
+        ({"sram_threshold": 1}, "ecc_sram_threshold", "sram-errors"),
+        ({"clocks": 0x40}, "clocks_thermal", "clocks-heat"),
+        ({"clocks": 0x20}, "clocks_thermal", "clocks-heat"),
+    ],
+)
+def test_a_sick_gpus_rank_is_moved(machine: Machine, state: dict[str, int], kind: str, rule: str) -> None:
+    readings = [machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **(WELL | state))) for _ in range(4)]
+    assert shown(readings[-1], "gpu1")[kind][1] == 1.0
+    assert actions(readings) == [(rule, Act.MIGRATE)]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "much"),
+    [
+        ("ecc_volatile", "ecc_volatile", 1),
+        ("ecc_aggregate", "ecc_aggregate", 1),
+        ("link_recoveries", "nvlink_errors", 1),
+        ("link_crc", "nvlink_errors", 1),
+        ("replays", "pcie_replays", 100),
+    ],
+)
+def test_a_counter_is_loud_when_it_rises(machine: Machine, name: str, kind: str, much: int) -> None:
+    before = machine.read(gpus=1, **gpu(0, **WELL))
+    risen = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
+    still = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
+    assert [shown(one, "gpu0")[kind][0] for one in (before, risen, still)] == ["info", "warn", "info"]
+    assert actions([before, risen, still]) == [("others", Act.ALERT)]
+
+
+def test_xids_are_told_as_the_driver_has_them(machine: Machine) -> None:
+    well = {"gpus": 2, **gpu(0, **WELL), **gpu(1, **WELL)}
+    machine.read(**well)
+    events = {**event(0, 1, 0x8, 79), **event(1, 0, 0x2, 0), **event(2, 0, 0x8, 13)}
+    first = [one for one in machine.read(**well, **events) if one.kind == "xid"]
+    assert [(one.code, one.slot, one.severity) for one in first] == [
+        *((79, 1, "critical"), (48, 0, "critical"), (13, 0, "warn"))
+    ]
+    drain = {**events, **event(3, 0, 0x8000, 4), **gpu(0, field230=4)}
+    second = [one for one in machine.read(**well, **drain) if one.kind == "xid"]
+    nothing = {**drain, **event(4, 0, 0x8, 154), **gpu(0, field230=0)}
+    third = [one for one in machine.read(**well, **nothing) if one.kind == "xid"]
+    assert [one.detail for one in (*second, *third)] == [
+        "GPU recovery action changed to 0x4 (Drain and Reset)",
+        "GPU recovery action changed to 0x0 (None)",
+    ]
+    assert actions([first, second, third]) == [
+        ("xid-lost", Act.REBUILD),
+        ("xid-suspect", Act.REBUILD),
+        ("xid-application", Act.IGNORE),
+        ("xid-drain", Act.MIGRATE),
+        ("xid-recovered", Act.IGNORE),
+    ]
+
+
+def test_a_gpu_that_is_lost_has_vanished_and_the_others_are_read_on(machine: Machine) -> None:
+    machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL))
+    assert shown(signals, "gpu0") == {"vanished": ("critical", None, None)}
+    assert shown(signals, "gpu1")["temperature"][0] == "info"
+    assert actions([signals]) == [("device-vanished", Act.REBUILD)]
+
+
+def test_a_lost_gpu_does_not_silence_the_others(machine: Machine) -> None:
+    machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(0, 1, 0x8, 94))
+    assert [(one.code, one.slot) for one in signals if one.kind == "xid"] == [(94, 1)]
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(1, 1, 0x8, 95))
+    assert [(one.code, one.slot) for one in signals if one.kind == "xid"] == [(95, 1)]
+
+
+@pytest.mark.parametrize(
+    ("settings", "slot"),
+    [
+        ({"SLOTS": "1"}, None),
+        ({"VISIBLE": "0"}, None),
+        ({"VISIBLE": ""}, None),
+        ({"VISIBLE": "1,0"}, 0),
+        ({"VISIBLE": "GPU-70,GPU-71"}, 1),
+    ],
+)
+def test_a_sick_gpu_counts_for_the_slot_that_uses_it_and_for_no_other(
+    tmp_path: Path, library: Path, settings: dict[str, str], slot: int | None
+) -> None:
+    machine = Machine(tmp_path, library, **settings)
+    try:
+        ill = WELL | {"temperature": 99, "rows_failed": 1, "uuid": 71}
+        state = {"gpus": 2, **gpu(0, **WELL, uuid=70), **gpu(1, **ill), **event(0, 1, 0x8, 79)}
+        readings = [machine.read(**state) for _ in range(4)]
+    finally:
+        with machine.process:
+            machine.process.kill()
+    about = {(one.slot, one.severity) for one in readings[-1] if one.device == "gpu1"}
+    if slot is None:
+        assert about == {(None, "info")} and actions(readings) == []
+    else:
+        assert {where for where, _ in about} == {slot}
+        assert {name for name, _ in actions(readings)} == {"xid-lost", "row-remap-failed", "temperature"}
+
+
+def test_the_driver_tells_address_and_order_of_the_gpus(tmp_path: Path, library: Path) -> None:
+    machine = Machine(tmp_path, library, CARDS="1")
+    try:
+        machine.read(gpus=2, **gpu(0, bus=0x18, uuid=70), **gpu(1, bus=0x3B, uuid=71))
+        assert machine.process.stdout is not None
+        assert json.loads(machine.process.stdout.readline()) == [
+            {"index": 0, "bus": "0000:18:00", "uuid": "GPU-70"},
+            {"index": 1, "bus": "0000:3b:00", "uuid": "GPU-71"},
+        ]
+    finally:
+        with machine.process:
+            machine.process.kill()
+
+
+@pytest.mark.parametrize(
+    ("gpus", "there", "says"),
+    [(0, True, "lacks an NVIDIA GPU"), (1, False, "lacks NVIDIA's driver (NVML Shared Library Not Found)")],
+)
+def test_without_a_driver_or_a_gpu_there_is_one_quiet_line(
+    tmp_path: Path, library: Path, gpus: int, there: bool, says: str
+) -> None:
+    machine = Machine(tmp_path, library if there else tmp_path)
+    _, errors = machine.process.communicate(json.dumps({"gpus": gpus}) + "\n", timeout=30)
+    if not there and "Not Found" not in errors:
+        pytest.skip("this machine has a driver")
+    assert errors.strip() == says

@@ -1,0 +1,118 @@
+"""Sources on their threads: one that hangs, fails or floods leaves the others and the loop alone."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+
+from keepstep.core.events import HealthSeen, SignalSeen
+from keepstep.monitor.runner import MAX_OF_A_POLL, MAX_SIGNALS, Watch
+from keepstep.monitor.source import NotHereError
+
+LIMIT_S = 30.0
+
+
+class Scripted:
+    """A source of ours: `polls` tells what each poll does, the last one again and again."""
+
+    needs = "nothing"
+    interval_s = 0.01
+
+    def __init__(self, name: str, *polls: Callable[[], list[SignalSeen]], lacks: str = "") -> None:
+        self.name = name
+        self._polls, self._lacks = list(polls), lacks
+        self.closed = threading.Event()
+
+    def start(self) -> None:
+        if self._lacks:
+            raise NotHereError(self._lacks)
+
+    def poll(self, now_s: float) -> Iterator[SignalSeen]:
+        yield from (self._polls.pop(0) if len(self._polls) > 1 else self._polls[0])()
+
+    def close(self) -> None:
+        self.closed.set()
+
+
+def signal(source: str, kind: str = "k") -> SignalSeen:
+    return SignalSeen(node="n", source=source, kind=kind, severity="info")
+
+
+def watched(
+    watch: Watch, until: Callable[[list[SignalSeen]], bool]
+) -> tuple[list[SignalSeen], list[HealthSeen]]:
+    """Run until the signals satisfy `until`."""
+    signals: list[SignalSeen] = []
+    messages: list[HealthSeen] = []
+
+    async def run() -> None:
+        done = asyncio.Event()
+
+        def send(message: HealthSeen) -> None:
+            messages.append(message)
+            signals.extend(message.signals)
+            if until(signals):
+                done.set()
+
+        task = asyncio.create_task(watch.run(send))
+        await asyncio.wait_for(done.wait(), LIMIT_S)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    asyncio.run(run())
+    return signals, messages
+
+
+def states(signals: list[SignalSeen], source: str) -> list[str]:
+    return [s.detail for s in signals if s.kind == "source" and s.source == source]
+
+
+def test_a_source_that_hangs_is_told_of_and_the_others_go_on() -> None:
+    free = threading.Event()
+
+    def hang() -> list[SignalSeen]:
+        free.wait(LIMIT_S)
+        return []
+
+    good = Scripted("good", lambda: [signal("good")])
+    bad = Scripted("bad", hang, list)
+    watch = Watch("n", [bad, good], deadline_s=0.1)
+    after: list[int] = []
+
+    def until(signals: list[SignalSeen]) -> bool:
+        if any("not answered" in detail for detail in states(signals, "bad")):
+            after.append(sum(s.source == "good" for s in signals))
+            if after[-1] > after[0] + 2:
+                free.set()
+        return "answers again" in states(signals, "bad")
+
+    signals, _ = watched(watch, until)
+    assert states(signals, "bad") == ["works", "has not answered for 0.1 s", "answers again"]
+    assert good.closed.wait(LIMIT_S) and bad.closed.wait(LIMIT_S)
+
+
+def test_a_source_that_fails_is_told_once_per_reason_and_works_again() -> None:
+    def fail() -> list[SignalSeen]:
+        raise RuntimeError("no such register")
+
+    source = Scripted("s", fail, fail, fail, lambda: [signal("s")])
+    signals, _ = watched(Watch("n", [source]), lambda found: any(s.kind == "k" for s in found))
+    assert states(signals, "s")[:2] == ["works", "fails: RuntimeError: no such register"]
+    assert len(states(signals, "s")) <= 3
+
+
+def test_what_is_lacking_is_said_only_for_a_source_that_was_asked_for() -> None:
+    said: list[str] = []
+    quiet, named = Scripted("quiet", lacks="a driver"), Scripted("named", lacks="a command")
+    watch = Watch("n", [quiet, named], asked=["named"], say=lambda text, level: said.append(text))
+    signals, _ = watched(watch, lambda found: len(found) >= 2)
+    assert said == ["health source named: lacks a command"]
+    assert states(signals, "quiet") == ["lacks a driver"]
+
+
+def test_a_flood_is_bounded_in_number_and_in_messages() -> None:
+    source = Scripted("s", lambda: [signal("s", str(i)) for i in range(3 * MAX_OF_A_POLL)], list)
+    signals, messages = watched(Watch("n", [source]), lambda found: len(found) >= MAX_OF_A_POLL)
+    assert sum(s.kind != "source" for s in signals) == MAX_OF_A_POLL
+    assert max(len(m.signals) for m in messages) <= MAX_SIGNALS

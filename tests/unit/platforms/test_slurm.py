@@ -1,0 +1,153 @@
+"""The lender under Slurm, on commands of our own: what is asked in which order, and what a refusal or silence comes to."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from keepstep.core.actions import FindLender, GiveBack, TakeMachine
+from keepstep.core.events import BorrowEvent, LenderFound, MachineReturned, MachineTaken
+from keepstep.platforms.slurm import preemption
+from keepstep.platforms.slurm.preemption import Slurm
+
+RUNS = "11|n1|1|5|2026-01-01\n12|n2|1|5|2026-01-02\n13|n3|1|9|2026-01-03\n14|n[4-5]|2|1|2026-01-04\n"
+TAKE = TakeMachine(number=1, machine="n1", lent_job="11", node="borrowed-1")
+
+
+class Commands:
+    """Slurm's commands as scripts on PATH; each call is written down."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        for name in ("sinfo", "squeue", "scontrol", "sbatch", "scancel"):
+            self.does(name, "")
+
+    def does(self, name: str, script: str) -> None:
+        path = self.folder / name
+        path.write_text(f'#!/bin/sh\necho "{name} $*" >> {self.folder}/calls\n{script}\n')
+        path.chmod(0o755)
+
+    def calls(self) -> list[str]:
+        return (self.folder / "calls").read_text().splitlines()
+
+
+@pytest.fixture
+def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
+    found = Commands(tmp_path)
+    found.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle~'")
+    found.does(
+        "squeue",
+        f"""case "$*" in
+        *RUNNING*) printf '{RUNS}' ;;
+        *"--nodelist n1"*) echo 11 ;;
+        *"--nodelist n2"*) echo 12 ;;
+        *"--nodelist n3"*) echo 13 ;;
+        *"--jobs 77"*) echo "RUNNING None" ;;
+        esac""",
+    )
+    found.does("scontrol", 'echo "JobId=$4 Requeue=1 BatchFlag=1"')
+    found.does("sbatch", "echo 77")
+    return found
+
+
+def lender() -> Slurm:
+    return Slurm(job="gpt", partition="scav", own_partition="", agent=lambda node: ["agent", node])
+
+
+def does(one: Slurm, *actions: FindLender | TakeMachine | GiveBack) -> list[BorrowEvent]:
+    async def all_of_them() -> list[BorrowEvent]:
+        return [await one.carry_out(action) for action in actions]
+
+    return asyncio.run(all_of_them())
+
+
+def test_an_idle_machine_is_taken_before_anybody_is_sent_back(commands: Commands) -> None:
+    commands.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle'")
+    idle = TakeMachine(number=1, machine="n7", lent_job="", node="borrowed-1")
+    found, taken, again = does(lender(), FindLender(number=1), idle, FindLender(number=2))
+    assert found == LenderFound(number=1, machine="n7")
+    assert isinstance(taken, MachineTaken) and (taken.agent_job, taken.detail) == ("77", "")
+    assert not [call for call in commands.calls() if "requeuehold" in call]
+    assert again == LenderFound(number=2, job="12", machine="n2"), "it was tried once"
+
+
+def test_the_agent_is_queued_for_the_whole_machine_before_its_job_is_sent_back(commands: Commands) -> None:
+    found, taken, back = does(
+        lender(), FindLender(number=1), TAKE, GiveBack(number=1, lent_job="11", agent_job="")
+    )
+    assert found == LenderFound(number=1, job="12", machine="n2"), "of the lowest priority, the youngest"
+    assert isinstance(taken, MachineTaken) and (taken.agent_job, taken.detail) == ("77", "")
+    calls = commands.calls()
+    queued = next(index for index, call in enumerate(calls) if call.startswith("sbatch"))
+    assert "--nodelist n1 --exclusive --mem 0" in calls[queued] and "exec agent borrowed-1" in calls[queued]
+    assert calls[queued + 1] == "scontrol requeuehold 11"
+    assert back == MachineReturned(number=1)
+    assert calls[-2:] == ["scancel --full --me --name keepstep-gpt-1", "scontrol release 11"]
+
+
+def test_a_job_that_would_not_be_queued_again_is_passed_over(commands: Commands) -> None:
+    commands.does(
+        "scontrol", 'case "$4" in 12) echo "Requeue=0 BatchFlag=1" ;; *) echo "Requeue=1 BatchFlag=1" ;; esac'
+    )
+    assert does(lender(), FindLender(number=1)) == [LenderFound(number=1, job="11", machine="n1")]
+    commands.does("scontrol", 'echo "Requeue=1 BatchFlag=0"')
+    [none] = does(lender(), FindLender(number=1))
+    assert isinstance(none, LenderFound) and not none.machine and "may be requeued" in none.detail
+
+
+def test_a_refusal_is_told_and_only_a_job_that_is_held_needs_its_release(commands: Commands) -> None:
+    refused = "echo 'error: Access/permission denied' >&2; exit 1"
+    back = GiveBack(number=1, lent_job="11", agent_job="77")
+    commands.does("scontrol", refused)
+    [taken] = does(lender(), TAKE)
+    detail = "scontrol requeuehold: error: Access/permission denied"
+    assert taken == MachineTaken(number=1, agent_job="77", detail=detail)
+    for shown, outcome in (
+        ("echo Priority=9 JobState=RUNNING", ""),
+        ("echo 'Invalid job id specified' >&2; exit 1", ""),
+        ("echo Priority=0 JobState=PENDING", "scontrol release: error: Access/permission denied"),
+    ):
+        commands.does("scontrol", f'case "$1" in release) {refused} ;; *) {shown} ;; esac')
+        assert does(lender(), back) == [MachineReturned(number=1, detail=outcome)]
+
+
+@pytest.mark.parametrize(
+    ("silent", "action"),
+    [
+        ("sinfo", FindLender(number=1)),
+        ("squeue", FindLender(number=1)),
+        ("scontrol", FindLender(number=1)),
+        ("sbatch", TAKE),
+        ("scontrol", TAKE),
+        ("squeue", TAKE),
+        ("scancel", GiveBack(number=1, lent_job="11", agent_job="77")),
+        ("scontrol", GiveBack(number=1, lent_job="11", agent_job="77")),
+    ],
+)
+def test_a_command_that_hangs_is_ended_and_said(
+    commands: Commands,
+    monkeypatch: pytest.MonkeyPatch,
+    silent: str,
+    action: FindLender | TakeMachine | GiveBack,
+) -> None:
+    monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 0.2)
+    commands.does(silent, f"echo $$ > {commands.folder}/pid; exec sleep 60")
+    began_s = time.monotonic()
+    [answer] = does(lender(), action)
+    assert time.monotonic() - began_s < 10
+    assert answer.detail == f"{silent} did not answer within 0.2 s"
+    assert not Path("/proc", (commands.folder / "pid").read_text().strip()).exists()
+
+
+def test_an_agent_that_does_not_start_in_time_is_said_with_slurms_own_reason(
+    commands: Commands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preemption, "FREE_TIMEOUT_S", 0.2)
+    commands.does("squeue", "echo 'PENDING Priority'")
+    [taken] = does(lender(), TAKE)
+    assert isinstance(taken, MachineTaken) and taken.agent_job == "77"
+    assert taken.detail == "the agent's job 77 did not start within 0.2 s: PENDING Priority"

@@ -1,0 +1,125 @@
+"""Two engines that share no formula agree; what only one of them knows makes a difference in the right direction."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+import pytest
+
+from keepstep.tools.cost.analysis import Analysis, analyse, best_spares, yearly
+from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.formulas import (
+    daly_interval,
+    erlang_b,
+    unavailable,
+    wall_per_segment,
+    young_interval,
+)
+from keepstep.tools.cost.inputs import FailureRate, Inputs
+from keepstep.tools.cost.simulation import World, simulate
+from keepstep.tools.cost.strategies import checkpoints, migration, strategies
+
+MEDIUM = Inputs(gpus=2_048, gpu_hour=3, mttf_h=14.42, spares=4)
+LARGE = Inputs(gpus=16_384, gpu_hour=3, mttf_h=1.8, spares=16, interval_h=0.5)
+SMALL = Inputs(gpus=64, gpu_hour=2, mttf_h=200, spares=1, group_gpus=8, restart_h=2, lead_time_h=72)
+
+
+@pytest.mark.parametrize("inputs", [MEDIUM, LARGE, SMALL], ids=["2048", "16384", "64"])
+def test_both_engines_agree_on_waste_within_2_percent(inputs: Inputs) -> None:
+    for strategy in strategies(inputs):
+        expected = 1 - goodput(strategy, inputs)
+        seen = 1 - simulate(strategy, inputs, failures=60_000, seed=2).goodput
+        assert seen == pytest.approx(expected, rel=0.02), strategy.name
+
+
+def test_ten_thousand_failures_take_no_longer_than_seconds() -> None:
+    began_s = time.process_time()
+    assert simulate(migration(MEDIUM), MEDIUM, failures=10_000).failures == 10_000
+    assert time.process_time() - began_s < 2
+
+
+def test_a_seed_repeats_itself() -> None:
+    first, again = (simulate(migration(MEDIUM), MEDIUM, failures=500, seed=5) for _ in range(2))
+    assert first == again != simulate(migration(MEDIUM), MEDIUM, failures=500, seed=6)
+
+
+@pytest.mark.parametrize("worse", [World(together=0.3), World(offenders=0.5)], ids=["together", "offenders"])
+def test_failures_that_come_together_or_again_use_up_more_spares(worse: World) -> None:
+    plain = simulate(migration(MEDIUM), MEDIUM)
+    hard = simulate(migration(MEDIUM), MEDIUM, world=worse)
+    assert hard.no_spare > 1.3 * plain.no_spare
+    assert hard.goodput < plain.goodput
+
+
+def test_repaired_machines_that_fail_again_do_so_under_every_strategy() -> None:
+    """With half of them uncured there are twice as many failures, most of them soon after the last."""
+    for strategy in strategies(MEDIUM):
+        plain, again = (
+            1 - simulate(strategy, MEDIUM, world=world).goodput * (1 + strategy.overhead)
+            for world in (World(), World(offenders=0.5))
+        )
+        assert again > 1.4 * plain, strategy.name
+
+
+def test_only_the_mean_of_the_lead_time_matters() -> None:
+    """Erlang's formula holds for any distribution: the simulation must find the same."""
+    spread = simulate(migration(MEDIUM), MEDIUM, failures=40_000, world=World(lead_spread=1.0))
+    fixed = simulate(migration(MEDIUM), MEDIUM, failures=40_000)
+    assert spread.no_spare == pytest.approx(fixed.no_spare, rel=0.1)
+    assert spread.no_spare != fixed.no_spare, "the spread never reached the simulation"
+
+
+def test_the_formulas_in_cases_that_are_known() -> None:
+    assert young_interval(write=1, mttf=50) == 10
+    assert daly_interval(write=1, mttf=50) == pytest.approx(10 * (1 + 0.1 / 3 + 0.01 / 9) - 1)
+    assert daly_interval(write=10, mttf=5) == 5
+    assert erlang_b(0, 3) == 1 and erlang_b(1, 1) == 0.5 and erlang_b(2, 1) == pytest.approx(0.2)
+    assert unavailable(rate=1, back=1) == 0.5
+    assert wall_per_segment(1, 0, 1e9, 1e9) == pytest.approx(1)
+    assert wall_per_segment(1, 1, float("inf"), 1) == 1
+    assert wall_per_segment(1e6, 0, 1, 1) == float("inf")
+
+
+def test_no_fixed_interval_beats_dalys() -> None:
+    best_h = daly_interval(MEDIUM.write_h, MEDIUM.mttf_h)
+    best = goodput(checkpoints(MEDIUM, "", "", best_h), MEDIUM)
+    for factor in (0.5, 0.8, 1.25, 2):
+        assert goodput(checkpoints(MEDIUM, "", "", best_h * factor), MEDIUM) < best
+
+
+@pytest.mark.parametrize("unit", [1, 8])
+def test_the_best_number_of_spares_beats_every_other(unit: int) -> None:
+    best = best_spares(MEDIUM, unit)
+    others = [yearly(migration(MEDIUM, count, unit), MEDIUM) for count in range(3 * best.count + 10)]
+    assert best.money == min(others) and others.index(best.money) == best.count > 0
+
+
+@pytest.fixture(scope="module")
+def analysis() -> Analysis:
+    return analyse(MEDIUM, failures=1000)
+
+
+def test_the_failure_rate_at_which_half_the_time_is_lost(analysis: Analysis) -> None:
+    for share, mttf_h in analysis.quoted.items():
+        rare = replace(MEDIUM, mttf_h=mttf_h)
+        assert goodput(strategies(rare)[0], rare) == pytest.approx(share, rel=1e-3)
+
+
+def test_what_matters_most_comes_first(analysis: Analysis) -> None:
+    swings = [influence.swing for influence in analysis.influences]
+    assert swings == sorted(swings, reverse=True)
+    assert analysis.influences[0].name == "mean time to failure"
+
+
+@pytest.mark.parametrize(
+    ("field", "value"), [("gpus", 0), ("mttf_h", 0), ("resolved", 1.5), ("restart_h", -1), ("spares", -1)]
+)
+def test_a_value_that_makes_no_sense_is_named(field: str, value: float) -> None:
+    with pytest.raises(ValueError, match=field):
+        replace(MEDIUM, **{field: value})
+
+
+def test_without_failures_there_is_nothing_to_calculate() -> None:
+    with pytest.raises(ValueError, match="failure rate of 0"):
+        FailureRate(per_node_day=0)

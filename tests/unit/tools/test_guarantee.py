@@ -1,0 +1,456 @@
+"""`keepstep guarantee` on real ledger files: merged, verified by the one file that customers run, corrected, signed."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from datetime import UTC, datetime
+from html.parser import HTMLParser
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.cli.main import run
+from keepstep.controller import verify_ledger
+from keepstep.core.actions import Persist
+from keepstep.errors import UsageError
+from keepstep.ledger.signing import Heads, Signer
+from keepstep.ledger.store import Ledger, LedgerReader
+from keepstep.tools.guarantee.view import percent
+from tests.support.disks import tiny_disk
+from tests.unit.core.accounting.test_guarantee import (
+    killed_and_rebuilt,
+    rolled_back,
+    same_failure,
+    script_failed,
+)
+from tests.unit.core.harness import Job, training
+from tests.unit.ledger.test_store import tamper
+
+
+def written(job: Job, place: Path, **options: Any) -> Path:
+    """The run directory of a job that the shipped machine went through."""
+    place.mkdir(parents=True)
+    with Ledger(place / "ledger.sqlite", **options) as ledger:
+        for action in job.past:
+            if isinstance(action, Persist):
+                ledger.append(action.kind, action.body)
+    return place
+
+
+def every(seconds: int, since: str = "2026-03-01") -> dict[str, Any]:
+    """An option of `written`: an entry each so many seconds."""
+    times = itertools.count(int(datetime.fromisoformat(since).replace(tzinfo=UTC).timestamp()), seconds)
+    return {"clock_ns": lambda: next(times) * 10**9}
+
+
+def ended(place: Path) -> Path:
+    """An orderly end, an hour after the job of `every` began."""
+    with Ledger(place / "ledger.sqlite", **every(60, "2026-03-01T01:00")) as ledger:
+        ledger.append("end", {"exit_code": 0, "reason": "", "steps": 50})
+    return place
+
+
+def lost_node(place: Path, seconds: int, since: str = "2026-03-01") -> Path:
+    """A job on two nodes; one of them is gone for two of nine entries, and its rank is rebuilt meanwhile."""
+    victim = {"worker": 1, "rank": 1, "node": "n1", "cause": "node", "step": 1}
+    lost = {"number": 1, "cause": "node", "reason": "n1 is lost", "victims": [victim]}
+    price = {"resolution": "rebuilt", "total_s": 1.5, "steps_lost": 0, "steps_recomputed": 1}
+    place.mkdir(parents=True)
+    with Ledger(place / "ledger.sqlite", **every(seconds, since)) as ledger:
+        ledger.append("job", {"job": "two nodes", "world_size": 2})
+        for node in ("n1", "n2"):
+            ledger.append("note", {"about": "node", "node": node, "slots": 1})
+        ledger.append("generation", {"number": 0, "fresh": True})
+        ledger.append("incident", lost)
+        ledger.append("incident_closed", lost | price)
+        ledger.append("note", {"about": "worker", "worker": 7, "node": "n1", "slot": 0})
+        ledger.append("note", {"about": "head"})
+        ledger.append("end", {"exit_code": 0, "reason": "", "steps": 9})
+    return place
+
+
+@pytest.fixture
+def runs(tmp_path: Path) -> Path:
+    """Jobs of two clusters."""
+    written(killed_and_rebuilt(), tmp_path / "runs" / "east" / "a")
+    written(same_failure(-9), tmp_path / "runs" / "east" / "b")
+    written(script_failed(), tmp_path / "runs" / "west" / "c")
+    return tmp_path / "runs"
+
+
+def told(capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0) -> str:
+    assert run(["guarantee", *map(str, arguments)]) == code
+    captured = capsys.readouterr()
+    return captured.out if code == 0 else captured.err
+
+
+def test_ledgers_of_several_clusters_make_one_report_and_copies_count_once(
+    runs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(runs / "east" / "a", runs / "west" / "copy of a")
+    found = json.loads(told(capsys, "report", runs, "--json"))
+    total = found["total"]
+    assert (total["failures"], total["resolved"], total["supported_failures"]) == (3, 1, 2)
+    assert len(found["ledgers"]) == found["jobs"]["all"] == 3
+    for one in found["incidents"]:  # the evidence stands where the report says
+        with LedgerReader(Path(found["ledgers"][one["ledger"]]["path"])) as reader:
+            entries = {entry.sequence: entry for entry in reader.entries()}
+        assert any(entries[n].value().get("reason") == one["reason"] for n in one["entries"])
+    assert found["years"][0]["met"] is False and found["years"][0]["credit"] == 0.25
+    assert found["terms"]["target"] == 0.9 and found["terms"]["credit"] == 0.25
+    terms = ["--target", "50", "--credit", "10%", "--contract-start", "2025-07-01"]
+    found = json.loads(told(capsys, "report", runs, *terms, "--json"))
+    assert found["terms"] == {"target": 0.5, "credit": 0.1, "start": "2025-07-01"}
+    assert found["years"][0]["from"] == "2025-07-01" and all(year["met"] for year in found["years"])
+
+
+def test_markdown_and_page_say_the_same(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    text, page = told(capsys, "report", runs, "--md"), told(capsys, "report", runs, "--html")
+    assert text == told(capsys, "report", runs)
+    assert "| all failures | 3 | 1 | 33.33% |" in text
+    assert "| those of supported kinds | 2 | 1 | 50% |" in text
+    assert "missed so far" in text and "nodes online | 100%" in text
+
+    class Cells(HTMLParser):
+        def __init__(self) -> None:
+            super().__init__()
+            self.words, self.tags = [], []  # type: ignore[var-annotated]
+
+        def handle_data(self, data: str) -> None:
+            self.words.append(data)
+
+        def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+            self.tags.append(tag)
+            assert not {"src", "href"} & {name for name, _ in attrs}
+
+    cells = Cells()
+    cells.feed(page)
+    assert "50%" in cells.words and "script" not in cells.tags and "link" not in cells.tags
+
+
+def test_the_page_names_what_is_due_and_shows_the_evidence(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    days = iter(range(0, 10**6, 2))
+    clock: dict[str, Any] = {"clock_ns": lambda: next(days) * 86_400 * 10**9}
+    place = written(same_failure(-9), tmp_path / "run", **clock)
+    blame = {"text": "rank 1 alone was outside the collective"}
+    nodes = [{"node": "here", "folder": "evidence/incident-1/here"}]
+    with Ledger(place / "ledger.sqlite", **clock) as ledger:
+        ledger.append("note", {"about": "evidence", "incident": 1, "blame": blame, "nodes": nodes})
+    text = told(capsys, "report", place, "--md", "--contract-start", "1970-01-01")
+    assert "missed in 1 contract year: credit is due" in text
+    assert "| missed | 25% of the next renewal or expansion |" in text
+    assert "rank 1 alone was outside the collective" in text and "evidence/incident-1/here" in text
+
+
+def test_what_failures_cost_stands_in_the_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ended(written(rolled_back(), tmp_path / "runs" / "rolled back", **every(60)))
+    lost_node(tmp_path / "runs" / "lost node", 60)
+    found = json.loads(told(capsys, "report", tmp_path / "runs", "--json"))
+    by_outcome = {one["outcome"]: one for one in found["incidents"]}
+    back, rebuilt = by_outcome["rollback"], by_outcome["rebuilt from a replica"]
+    assert (back["steps_lost"], back["at_most"], rebuilt["steps_lost"], rebuilt["at_most"]) == (
+        40,
+        True,
+        0,
+        False,
+    )
+    assert (found["steps_lost"], found["steps_recomputed"], found["at_most"]) == (40, 2, True)
+    assert back["stalled_s"] > 30 and found["stalled_s"] == pytest.approx(back["stalled_s"] + 1.5)
+    assert found["wasted_gpu_s"] == pytest.approx(back["wasted_gpu_s"] + 2 * 1.5)
+    assert found["causes"] == {"host": 2}
+    assert found["outcomes"] == {"rollback": 1, "rebuilt from a replica": 1}
+    text = told(capsys, "report", tmp_path / "runs")
+    for row in (
+        "| steps lost | 40 at most |",
+        "| steps begun again | 2 |",
+        f"| time in which no rank trained | {found['stalled_s']:.1f} s of ",
+        f"| GPU-hours wasted | {found['wasted_gpu_s'] / 3600:.2f} at most |",
+        "| host | 2 | rebuilt from a replica | 1 |",
+        "|  |  | rollback | 1 |",
+        f"| {back['stalled_s']:.2f} s, at most 40 steps lost, 1 begun again |",
+        "| 1.50 s, 0 steps lost, 1 begun again |",
+    ):
+        assert row in text
+    alone = told(capsys, "report", tmp_path / "runs" / "lost node")
+    assert "| nodes online | 84.61% |" in alone, "n1 was lost for 2 of 7 minutes, n2 was there for 6"
+
+
+@pytest.mark.parametrize("make", [script_failed, rolled_back, training])
+def test_training_that_was_lost_is_not_hidden_by_nodes_that_were_online(
+    make: Callable[[], Job], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Also when the ledger just stops, and nobody knows at which step."""
+    place = written(make(), tmp_path / "run", **every(60))
+    if make is rolled_back:
+        ended(place)
+    with LedgerReader(place / "ledger.sqlite") as reader:
+        entries = reader.entries()
+    began = next(entry for entry in entries if entry.kind == "generation")
+    failed = next((entry for entry in entries if entry.kind == "incident"), entries[-1])
+    stalled_s = json.loads(told(capsys, "report", place, "--json"))["stalled_s"]
+    wasted_s = failed.time_s - began.time_s + stalled_s
+    kept = 1 - wasted_s / (entries[-1].time_s - entries[0].time_s)
+    text = told(capsys, "report", place)
+    assert "| nodes online | 100% |" in text and 0 < kept < 0.97
+    assert f"| GPU time that no failure cost | at least {percent(kept)} |" in text
+    assert ("all of 1 job whose ledger just stops" in text) is (make is training)
+
+
+def test_a_day_to_begin_with_leaves_out_what_failed_before(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lost_node(tmp_path / "a", 60, "2026-03-01")
+    lost_node(tmp_path / "b", 60, "2026-03-11")
+    for since, count in (("2026-03-01", 2), ("2026-03-11", 1), ("2026-03-11T00:05", 0)):
+        found = json.loads(told(capsys, "report", tmp_path, "--from", since, "--json"))
+        assert (found["total"]["failures"], len(found["incidents"])) == (count, count)
+
+
+def test_the_verdict_is_that_of_the_contract_years(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    written(same_failure(-9), tmp_path / "early", **every(60, "2024-01-01"))
+    lost_node(tmp_path / "later", 60, "2025-06-01")
+
+    def verdict(start: str, *more: str) -> str:
+        return told(capsys, "report", tmp_path, "--contract-start", start, *more).splitlines()[2]
+
+    assert verdict("2100-01-01").startswith("**No contract year has begun")
+    assert "the first one begins on 2100-01-01" in verdict("2100-01-01")
+    # What failed before the contract is in none of its years.
+    whole = verdict("2025-01-01", "--to", "2025-12-31")
+    assert whole == "**100%: 1 of 1 failure cost no progress (target 90%, met so far).**"
+    assert "(target 90%, met)" in verdict("2025-01-01", "--to", "2026-01-01")
+    assert "1 of 2 failures" in verdict("2024-01-01", "--to", "2025-12-31")
+    assert "missed in 1 contract year: credit is due" in verdict("2024-01-01", "--to", "2025-12-31")
+    assert "met in every contract year" in verdict("2025-01-01", "--to", "2026-06-01")
+
+
+def test_credit_is_due_only_when_a_year_is_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    place = written(same_failure(-9), tmp_path / "run", **every(60, "2024-01-01"))
+    for until, due, word in (
+        ("2024-12-31", 0.0, "| missed so far | 25% of the next renewal or expansion would be due |"),
+        ("2025-01-01", 0.25, "| missed | 25% of the next renewal or expansion |"),
+    ):
+        terms = ("--contract-start", "2024-01-01", "--to", until)
+        [year] = json.loads(told(capsys, "report", place, *terms, "--json"))["years"]
+        assert (year["met"], year["credit_due"]) == (False, due)
+        assert word in told(capsys, "report", place, *terms)
+
+
+def test_only_the_time_asked_for_counts(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    found = json.loads(told(capsys, "report", runs, "--to", "2020-01-01", "--json"))
+    assert found["total"]["failures"] == 0 and found["total"]["rate_of_all"] is None
+    for wrong in (["--from", "soon"], ["--target", "110"], ["--from", "2030-01-01"], ["--json", "--html"]):
+        assert wrong[0] in told(capsys, "report", runs, *wrong, code=2)
+    assert "no ledger" in told(capsys, "report", runs / "nowhere", code=2)
+
+
+def test_no_figure_is_made_of_a_ledger_that_was_altered(
+    runs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    tamper(runs / "east" / "a" / "ledger.sqlite", "UPDATE entries SET kind = 'note' WHERE sequence = 9")
+    assert "entry 9 (note) was altered" in told(capsys, "report", runs, code=1)
+
+
+def test_two_ledgers_that_part_are_not_merged(
+    runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(runs / "east" / "a", runs / "other")
+    for number, name in enumerate(("other", "east/a")):
+        with Ledger(runs / name / "ledger.sqlite") as ledger:
+            ledger.append("note", {"number": number})
+    assert "go on differently" in told(capsys, "report", runs, code=1)
+
+
+def test_a_controller_that_another_node_replaced_leaves_a_ledger_that_parts(
+    runs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It had written an incident that no deputy had confirmed, and the whole report was refused."""
+    before = json.loads(told(capsys, "report", runs, "--json"))
+    heir = runs / "east" / "a" / "controller-2-node1"
+    heir.mkdir()
+    shutil.copy(runs / "east" / "a" / "ledger.sqlite", heir)
+    with Ledger(heir / "ledger.sqlite") as ledger:
+        ledger.append("note", {"about": "controller", "seat": "node1", "term": 2})
+    with Ledger(runs / "east" / "a" / "ledger.sqlite") as ledger:
+        for _ in range(2):
+            ledger.append("note", {"text": "unconfirmed"})
+    after = json.loads(told(capsys, "report", runs, "--json"))
+    assert after["total"] == before["total"]
+    assert str(heir / "ledger.sqlite") in [one["path"] for one in after["ledgers"]]
+
+
+# ---- verify ---------------------------------------------------------------------------------------
+
+
+def alone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProcess[str]:
+    """The reader as a customer runs it: one file, somewhere else, without anything that is installed."""
+    copy = tmp_path / "elsewhere" / "check.py"
+    copy.parent.mkdir(exist_ok=True)
+    shutil.copy(verify_ledger.__file__, copy)
+    command = [sys.executable, "-I", "-S", str(copy), str(ledger), *heads]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=copy.parent)
+
+
+@pytest.mark.parametrize(
+    ("statement", "flaw"),
+    [
+        ("SELECT 1", ""),
+        ("UPDATE entries SET body = '{}' WHERE sequence = 3", "entry 3 (note) was altered"),
+        ("UPDATE entries SET body = x'00' WHERE sequence = 3", "entry 3 (note) was altered"),
+        (
+            "UPDATE entries SET body = CAST(x'7bff7d' AS TEXT) WHERE sequence = 3",
+            "entry 3 (note) was altered",
+        ),
+        ("UPDATE entries SET kind = CAST(x'80' AS TEXT) WHERE sequence = 3", "entry 3 (\ufffd) was altered"),
+        ("DELETE FROM head", "the ledger's head is missing"),
+        ("DELETE FROM head; UPDATE entries SET body = '{}' WHERE sequence = 3", "entry 3 (note) was altered"),
+        ("DELETE FROM entries WHERE sequence = 4", "entry 4 is missing"),
+        ("DELETE FROM entries WHERE sequence > 7", "entry 8 is missing"),
+        (
+            "UPDATE entries SET sequence = 99 WHERE sequence = 3; UPDATE entries SET sequence = 3 WHERE sequence = 5;"
+            "UPDATE entries SET sequence = 5 WHERE sequence = 99",
+            "entry 3 (note) was moved: it was written as entry 5",
+        ),
+    ],
+)
+def test_the_file_alone_names_the_first_wrong_entry(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], statement: str, flaw: str
+) -> None:
+    place = written(killed_and_rebuilt(), tmp_path / "run")
+    tamper(place / "ledger.sqlite", statement)
+    done = alone(tmp_path, place / "ledger.sqlite")
+    assert (done.returncode, done.stderr) == (int(bool(flaw)), "")
+    assert done.stdout.startswith(flaw) if flaw else "the chain holds" in done.stdout
+    assert flaw in told(capsys, "verify", place, code=int(bool(flaw)))
+    with LedgerReader(place / "ledger.sqlite") as reader:  # of which a figure would be made
+        assert (reader.verify().flaw or "").startswith(flaw)
+
+
+def test_a_file_that_is_no_ledger_any_more_is_one_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    place = written(killed_and_rebuilt(), tmp_path / "run")
+    tamper(place / "ledger.sqlite", "DROP TABLE head")
+    done = alone(tmp_path, place / "ledger.sqlite")
+    assert done.returncode == 1 and done.stderr == "sqlite3.OperationalError: no such table: head\n"
+    assert "is damaged: no such table: head" in told(capsys, "verify", place, code=1)
+
+
+def test_the_file_alone_reads_what_a_killed_controller_left_on_a_read_only_disk(tmp_path: Path) -> None:
+    """One whose last words were never folded into the file is refused, not read without its end."""
+    with Ledger(tmp_path / "ledger.sqlite") as ledger:
+        ledger.append("job", {"job": "a"})
+        ledger._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        with tiny_disk(tmp_path / "disk", "1m") as disk:
+            (disk / "folded").mkdir()
+            shutil.copy(tmp_path / "ledger.sqlite", disk / "folded")
+            ledger.append("note", {})
+            (disk / "not folded").mkdir()
+            for name in ("ledger.sqlite", "ledger.sqlite-wal"):
+                shutil.copy(tmp_path / name, disk / "not folded")
+            subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
+            folded = alone(tmp_path, disk / "folded" / "ledger.sqlite")
+            assert (folded.returncode, folded.stderr) == (0, "") and "1 entries" in folded.stdout
+            other = alone(tmp_path, disk / "not folded" / "ledger.sqlite")
+            assert other.returncode == 1 and "unable to open" in other.stderr
+            with pytest.raises(UsageError, match="copy both"):
+                LedgerReader(disk / "not folded" / "ledger.sqlite")
+
+
+def test_a_chain_that_was_written_anew_lacks_the_head_that_was_printed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    honest = written(killed_and_rebuilt(), tmp_path / "run")
+    forged = written(killed_and_rebuilt(), tmp_path / "forged")
+    with LedgerReader(honest / "ledger.sqlite") as reader:
+        heads = [reader.entries()[6].hash, reader.entries()[-1].hash[:16]]
+    assert alone(tmp_path, honest / "ledger.sqlite", *heads).returncode == 0
+    done = alone(tmp_path, forged / "ledger.sqlite", *heads)
+    assert done.returncode == 1 and "the chain was rewritten" in done.stdout
+    assert "rewritten" in told(capsys, "verify", forged, "--head", heads[0], code=1)
+
+
+def test_the_reader_stays_short_enough_to_be_read() -> None:
+    lines = Path(verify_ledger.__file__).read_text().splitlines()
+    assert len([line for line in lines if line.strip()]) <= 65
+
+
+# ---- corrections ----------------------------------------------------------------------------------
+
+
+def test_a_correction_is_a_new_entry_with_its_author(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    place = runs / "east" / "a"
+    why = ["--by", "ops", "--because", "the loss jumped"]
+    assert "corrects incident 1" in told(capsys, "correct", place, 1, "--not-resolved", *why)
+    assert "the chain holds" in told(capsys, "verify", place)
+    found = json.loads(told(capsys, "report", place, "--json"))
+    assert found["total"]["resolved"] == 0 and found["incidents"][0]["corrections"][0]["by"] == "ops"
+    assert "corrected by ops: the loss jumped" in told(capsys, "report", place)
+    assert "no incident 7" in told(capsys, "correct", place, 7, "--not-resolved", *why, code=2)
+    assert "--cause" in told(capsys, "correct", place, 1, "--cause", "weather", *why, code=2)
+    assert "--not-resolved" in told(capsys, "correct", place, 1, *why, code=2)
+
+
+# ---- heads ----------------------------------------------------------------------------------------
+
+
+def test_the_head_is_told_at_intervals(tmp_path: Path) -> None:
+    notes: list[dict[str, Any]] = []
+    lines: list[str] = []
+
+    async def a_while(heads: Heads) -> None:
+        telling = asyncio.create_task(heads.run(interval_s=0.001))
+        while len(lines) < 2:
+            await asyncio.sleep(0.001)
+        telling.cancel()
+
+    with Ledger(tmp_path / "ledger.sqlite") as ledger:
+        entry = ledger.append("job", {})
+        asyncio.run(
+            asyncio.wait_for(a_while(Heads(ledger, None, notes.append, lambda t, _: lines.append(t))), 30)
+        )
+    assert notes[0] == {"about": "head", "sequence": 1, "hash": entry.hash}
+    assert lines[0] == f"ledger: 1 entries, head {entry.hash}"
+
+
+def test_signed_heads_are_checked_with_the_public_key_alone(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("cryptography", reason="pip install cryptography")
+    from cryptography.hazmat.primitives import serialization as form
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    public = []
+    for name in ("ours", "other"):
+        key = Ed25519PrivateKey.generate()
+        public.append(tmp_path / name)
+        public[-1].write_bytes(
+            key.public_key().public_bytes(form.Encoding.PEM, form.PublicFormat.SubjectPublicKeyInfo)
+        )
+        if name == "ours":
+            pem = key.private_bytes(form.Encoding.PEM, form.PrivateFormat.PKCS8, form.NoEncryption())
+    place = written(killed_and_rebuilt(), tmp_path / "run")
+    assert "no head in it is signed" in told(capsys, "verify", place, "--public-key", public[0], code=1)
+    with Ledger(place / "ledger.sqlite") as ledger:
+        last = ledger.tip[0]
+        Heads(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
+    assert f"vouches for entries 1 to {last}" in told(capsys, "verify", place, "--public-key", public[0])
+    assert "not of this key" in told(capsys, "verify", place, "--public-key", public[1], code=1)
+    # Whoever writes the chain anew can copy a signature, but it vouches for another hash.
+    with LedgerReader(place / "ledger.sqlite") as reader:
+        copied = reader.entries()[-1].value()
+    forged = written(killed_and_rebuilt(), tmp_path / "forged")
+    with Ledger(forged / "ledger.sqlite") as ledger:
+        ledger.append("note", copied)
+    assert "signs another entry" in told(capsys, "verify", forged, "--public-key", public[0], code=1)

@@ -1,0 +1,148 @@
+"""An incident as a timeline: the ledger's times to the nanosecond, and a file that keeps the format's rules."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.cli.main import run
+from keepstep.core.actions import Persist
+from keepstep.core.events import StateReceived
+from keepstep.ledger.store import Ledger
+from keepstep.tools.report.incident_trace import trace
+from tests.unit.core.harness import Job, learn, training
+from tests.unit.core.scheduling.test_migration import prepare, ready, vote
+
+
+def killed() -> Job:
+    """Rank 1 of three dies; worker 3 gets its state from both others."""
+    job = training()
+    job.die(1, step=7, published=6, first_evidence_s=job.now_s - 0.004)
+    job.let_time_pass(0.02)
+    job.now_s += 0.05
+    for worker in (0, 2, 3):
+        learn(job, worker, 7, course="receive" if worker == 3 else "keep")
+    job.tell(StateReceived(worker=3, generation=1, transfer_s=0.05, bytes=1000, sources=(0, 2)), 0.1)
+    job.resume_all(step=8)
+    return job
+
+
+def told(job: Job, **more: Any) -> dict[str, Any]:
+    [body] = job.persisted("incident_closed")
+    return {**body, "state": "closed", "time_s": 1000.0, **more}
+
+
+def spans(events: list[dict[str, Any]]) -> dict[str, list[tuple[str, int, int]]]:
+    """(name, start, end) in nanoseconds, by the row's name, in the file's order."""
+    names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
+    rows: dict[str, list[tuple[str, int, int]]] = {name: [] for name in names.values()}
+    for event in events:
+        if event["ph"] == "X":
+            start, length = round(event["ts"] * 1000), round(event["dur"] * 1000)
+            rows[names[event["tid"]]].append((event["name"], start, start + length))
+    return rows
+
+
+def check_format(file: Mapping[str, Any]) -> None:
+    """What the format asks of complete events and of flows; a viewer drops or misplaces what breaks it."""
+    events = file["traceEvents"]
+    assert file["displayTimeUnit"] in ("ms", "ns")
+    for event in events:
+        assert (
+            event["ph"] in "MXsf"
+            and event["name"]
+            and isinstance(event["args"] if event["ph"] in "MX" else {}, dict)
+        )
+        assert isinstance(event["pid"], int) and isinstance(event["tid"], int) and event["tid"] > 0
+        if event["ph"] != "M":
+            assert event["ts"] >= 0 and event.get("dur", 0) >= 0
+    for name, row in spans(events).items():
+        for one, start, end in row:
+            for other, first, last in row:
+                apart = end <= first or last <= start
+                inside = (start <= first and last <= end) or (first <= start and end <= last)
+                assert apart or inside, f"{name}: {one} and {other} cross"
+    flows: dict[int, list[dict[str, Any]]] = {}
+    for event in events:
+        if event["ph"] in "sf":
+            flows.setdefault(event["id"], []).append(event)
+    for start, end in flows.values():
+        assert (start["ph"], end["ph"], end["bp"]) == ("s", "f", "e") and start["ts"] <= end["ts"]
+        for event in (start, end):
+            assert any(
+                span["ph"] == "X"
+                and span["tid"] == event["tid"]
+                and span["ts"] <= event["ts"] <= span["ts"] + span["dur"]
+                for span in events
+            ), "an arrow begins or ends where nothing happens"
+
+
+def test_rows_hold_the_dead_the_waiting_and_the_replacement_at_the_ledgers_times() -> None:
+    stands = [
+        {"rank": 2, "alive": True, "waited_s": 0.25, "step": 7, "phase": "STEP", "at": "train.py:3 in f"}
+    ]
+    incident = told(killed(), gathered={"stands": stands})
+    file = trace(incident)
+    check_format(file)
+    rows = spans(file["traceEvents"])
+    assert list(rows) == ["phases", "rank 0", "rank 1", "rank 2"]
+    lasted = {name: (end - start) / 1e9 for name, start, end in rows["phases"]}
+    assert lasted == pytest.approx({name: s for name, s in incident["phases_s"].items() if s}, abs=1e-9)
+    assert sum(lasted.values()) == pytest.approx(incident["total_s"])
+    [(_, detected, _), *_] = rows["phases"]
+    dead = next(row for row in rows["rank 1"] if row[0] == "worker 1 is lost")
+    heir = next(row for row in rows["rank 1"] if row[0] == "worker 3 takes over")
+    assert dead[1] == detected and dead[2] == heir[1]
+    waits = next(row for row in rows["rank 2"] if row[0] == "waits for others")
+    assert (waits[1], waits[2]) == (0, 250_000_000) and waits[2] == heir[1]
+    # The controller heard of the verdict and of the copy at known times: the spans end there, not one after another.
+    member = next(one for one in incident["members"] if one["worker"] == 3)
+    copy = next(row for row in rows["rank 1"] if row[0] == "transfer")
+    assert (copy[2] - heir[1]) / 1e9 == pytest.approx(member["received_s"], abs=1e-8)
+    assert (copy[2] - copy[1]) / 1e9 == pytest.approx(0.05, abs=1e-8) and copy[1] > waits[2] + 50_000_000
+    date_s = file["otherData"]["unix_time_of_0_s"] + dead[1] / 1e9
+    assert date_s == pytest.approx(1000.0 - incident["phases_s"]["detect"])
+
+
+def test_arrows_lead_from_the_ranks_that_served_the_state() -> None:
+    events = trace(told(killed()))["traceEvents"]
+    names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
+    assert [names[event["tid"]] for event in events if event["ph"] == "s"] == ["rank 0", "rank 2"]
+    assert {names[event["tid"]] for event in events if event["ph"] == "f"} == {"rank 1"}
+    [copy] = [event for event in events if event["name"] == "transfer" and event["args"]]
+    assert copy["args"] == {"state": "1 kB", "from workers": "0, 2", "rate": "20 kB/s"}
+
+
+def test_a_move_shows_what_was_built_while_training_went_on_and_who_left() -> None:
+    job = training(spares=1)
+    ready(job, prepare(job, 1))
+    for worker in (0, 1, 2, 3):
+        vote(job, worker)
+    job.tell(StateReceived(worker=3, generation=1, transfer_s=0.0005, bytes=17_400, sources=(1,)))
+    job.resume_all(7)
+    file = trace(told(job))
+    check_format(file)
+    rows = spans(file["traceEvents"])
+    assert rows["rank 1"][-1][0] == "worker 3 is built, worker 1 trains" and "worker 1, which left" in rows
+
+
+def test_the_command_writes_a_file_for_an_incident_that_is_still_open(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    job = training(spares=0)
+    job.die(1, step=7, published=6)
+    with Ledger(tmp_path / "ledger.sqlite") as ledger:
+        for action in job.past:
+            if isinstance(action, Persist) and action.kind != "end":
+                ledger.append(action.kind, action.body)
+    out = tmp_path / "out.json"
+    assert run(["incidents", "--run", str(tmp_path), "show", "1", "--trace", str(out)]) == 0
+    assert "incident 1; open it in" in capsys.readouterr().out
+    check_format(json.loads(out.read_text()))
+    nowhere = tmp_path / "no" / "out.json"
+    assert run(["incidents", "--run", str(tmp_path), "show", "1", "--trace", str(nowhere)]) == 2
+    assert capsys.readouterr().err == f"keepstep: cannot write {nowhere}: No such file or directory\n"

@@ -1,0 +1,137 @@
+"""A run in figures: where its time went, which step an incident held up, and curves that stay honest when they are thinned."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.cli.main import run
+from keepstep.client.step_reports import read_reports
+from keepstep.core.actions import Persist
+from keepstep.ledger.store import Ledger
+from keepstep.tools.report.page import gathered, page
+from keepstep.tools.report.stats import RunFacts, Spread, facts_of
+from tests.unit.client.test_step_reports import step, write
+from tests.unit.tools.test_incident_trace import killed
+
+STATUS = {"state": "finished", "job": "j", "world_size": 2, "started_s": 90.0, "ended_s": 150.0, "step": 20}
+
+
+def incident(number: int, first_s: float, closed_s: float, **more: Any) -> dict[str, Any]:
+    """Dated by a clock that is 1000 s behind Unix time, as ledgers are."""
+    return {
+        "number": number, "state": "closed", "time_s": first_s + 0.5, "opened_s": first_s + 0.5 - 1000,
+        "first_evidence_s": first_s - 1000, "closed_s": closed_s - 1000, "total_s": closed_s - first_s, **more,
+    }  # fmt: skip
+
+
+def trained(folder: Path, slow: dict[int, float], ranks: int = 2, steps: int = 20) -> None:
+    """A step a second from second 100 on; `slow`: the seconds of others. The last rank is 0.25 s behind."""
+    for rank in range(ranks):
+        at_s = 100.0 + 0.25 * rank
+        lines = []
+        for number in range(steps):
+            at_s += 0.0 if number == 0 else slow.get(number, 1.0)
+            lines.append(step(number, at_s, loss=number + rank))
+        write(folder, rank, *lines)
+
+
+def test_goodput_leaves_out_what_incidents_and_stalls_took_beyond_a_usual_step(tmp_path: Path) -> None:
+    trained(tmp_path, {8: 5.0, 15: 11.0})
+    facts = facts_of(STATUS, [incident(1, 107.5, 112.5, target=8)], read_reports(tmp_path), 0.0)
+    assert facts.usual_s == 1.0 and facts.startup_s == 10.0 and facts.span_s == 17 + 5 + 11 + 0.25
+    assert [(one.step, one.lost_s, one.incidents) for one in facts.stalls] == [(8, 4.0, (1,)), (15, 10.0, ())]
+    assert (facts.lost_to_incidents_s, facts.lost_otherwise_s) == (4.0, 10.0)
+    assert facts.goodput == pytest.approx(19.25 / 33.25)
+    assert facts.losses[3] == Spread(low=3.0, mean=3.5, high=4.0) and facts.step_of(1) == 8
+
+
+def test_what_was_trained_before_a_start_from_scratch_is_lost(tmp_path: Path) -> None:
+    for rank in (0, 1):
+        write(tmp_path, rank, *(step(number, 100.0 + number) for number in range(10)))
+        write(tmp_path, rank, *(step(number, 130.0 + number, generation=1) for number in range(20)))
+    facts = facts_of(STATUS, [incident(1, 109.5, 130.5, target=None)], read_reports(tmp_path), 0.0)
+    assert facts.step_of(1) == 0 and facts.lost_to_incidents_s == 29.0 and facts.span_s == 49.0
+
+
+def test_without_reports_the_ledger_alone_gives_the_goodput() -> None:
+    told = [incident(1, 100, 106), incident(2, 104, 110), incident(3, 120, 130, resolution="moved")]
+    facts = facts_of(STATUS, told, read_reports(Path("nowhere")), 0.0)
+    assert facts.goodput == pytest.approx(50 / 60), "two at once count once, a move costs nothing"
+    assert "The script reported no steps" in page(facts)
+
+
+def test_a_long_run_is_thinned_without_losing_its_peaks() -> None:
+    values = {
+        number: Spread(low=1.0, mean=1.0, high=99.0 if number == 777 else 1.0) for number in range(10_000)
+    }
+    points, width = gathered(values)
+    assert len(points) == 770 and width == 13 and max(point.high for _, point in points) == 99.0
+
+
+def test_odd_losses_do_not_break_the_page(tmp_path: Path) -> None:
+    write(
+        tmp_path,
+        0,
+        *(step(n, 100.0 + n, loss=x) for n, x in enumerate([3.0, float("nan"), float("inf"), 3.0])),
+    )
+    facts = facts_of(STATUS, [], read_reports(tmp_path), 0.0)
+    text = page(facts)
+    assert facts.not_numbers == 2 and "2 steps had a loss that is no finite number" in text
+    assert "No report of rank 1 lies here" in text and not re.search(r"\bnan\b|\binf\b", text)
+    for empty in (
+        RunFacts(status={}, incidents=[]),
+        facts_of(STATUS, [], read_reports(Path("nowhere")), 0.0),
+    ):
+        assert "<h1>" in page(empty)
+
+
+def run_with_a_kill(folder: Path) -> None:
+    """A run directory as a job leaves it: the shipped machine's ledger, and reports around its incident."""
+    with Ledger(folder / "ledger.sqlite") as ledger:
+        for action in killed().past:
+            if isinstance(action, Persist):
+                ledger.append(action.kind, action.body)
+        opened_s = next(entry.time_s for entry in ledger.entries() if entry.kind == "incident")
+    for rank in range(3):
+        lines = [
+            step(n, opened_s + 0.1 * (n - 7) + (0.5 if n >= 7 else 0.0), loss=9 / (n + 1) + rank)
+            for n in range(40)
+        ]
+        write(folder, rank, *lines)
+
+
+def test_the_command_writes_a_page_that_needs_nothing_else(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run_with_a_kill(tmp_path)
+    out = tmp_path / "run.html"
+    assert run(["report", str(tmp_path), "--html", str(out)]) == 0
+    text = out.read_text()
+    assert not re.search(r"https?://|<script|<link|<img|url\(", text)
+    assert re.search(r"goodput</\w+>\s*<\w+[^>]*>\d+\.\d%", text) and "Stalls <small>" in text
+    assert 'href="#incident-1"' in text and 'id="incident-1"' in text and "ended by SIGKILL" in text
+    for told in ([str(tmp_path), "--html"], ["--html", "--run", str(tmp_path)]):
+        (tmp_path / "report.html").unlink(missing_ok=True)
+        assert run(["report", *told]) == 0 and (tmp_path / "report.html").read_text() == text
+    capsys.readouterr()
+    assert run(["report", str(tmp_path)]) == 0
+    assert re.search(r"goodput +\d+\.\d%", capsys.readouterr().out)
+    assert run(["report", str(tmp_path), "--reports", str(tmp_path / "no")]) == 2
+    assert "is no run directory" in capsys.readouterr().err
+
+
+def test_what_a_script_says_stays_text(tmp_path: Path) -> None:
+    trained(tmp_path, {})
+    told = incident(1, 107.5, 108.0, target=8, reason="<script>alert(1)</script>")
+    text = page(facts_of({**STATUS, "job": "<b>"}, [told], read_reports(tmp_path), 0.0))
+    assert (
+        "<script" not in text
+        and "<b>&" not in text
+        and "&lt;script&gt;" in text
+        and json.dumps(told) not in text
+    )

@@ -1,0 +1,179 @@
+"""On a GPU's timeline a rank's computing is told from its waits, though the host runs ahead. The GPU is made up."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from unittest.mock import MagicMock, Mock
+
+import pytest
+import torch
+
+from keepstep.trainer.cuda import timing
+from keepstep.trainer.cuda.timing import DeviceWaits
+from keepstep.trainer.loop.loop import Loop
+from tests.unit.trainer.fake_gpu import Event, Gpu
+
+STEP_S = 0.100  # what the slowest rank makes everybody take
+
+
+class Rank:
+    """One rank's host and GPU. Every wait of the host goes through `until`."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.generation = 0
+        self.gpu = Gpu(lambda: self.now_s)
+        self.waits = DeviceWaits(self.gpu, lambda: self.generation)
+        self.until: Callable[[float], None] = self.waits.around(self._stand_until)
+        self.told_s: list[float] = []
+        self.commit()
+
+    def _stand_until(self, moment_s: float) -> None:
+        self.now_s = max(self.now_s, moment_s)
+
+    def commit(self) -> None:
+        self.told_s.append(self.waits.take(12345) / 1e9)
+
+    def own_s(self) -> float:
+        """What the step under way computed: it ends, and is told of when the next one does."""
+        self.commit()
+        self.now_s = self.gpu.through_s
+        self.gpu.compute(1.0)
+        self.commit()
+        return self.told_s[-1]
+
+    def train_with_ddp(self, backward_s: float) -> None:
+        """Two buckets; DDP's C++ lets the stream wait for the slowest rank, the host stands in the gate."""
+        began_s = self.now_s
+        for _ in range(2):
+            self.gpu.compute(backward_s / 2)
+            self.waits.handed_ns = 1
+        self.gpu.stand_until(began_s + STEP_S)
+        self.until(began_s + STEP_S)
+        self.until(began_s + STEP_S + 0.002)
+        self.gpu.compute(0.005)  # the update: the host does not wait for it
+        self.commit()
+
+
+@pytest.mark.parametrize("backward_s", [0.040, 0.099])
+def test_ranks_that_take_equally_long_differ_in_what_they_compute(backward_s: float) -> None:
+    rank = Rank()
+    for _ in range(4):
+        rank.train_with_ddp(backward_s)
+    # The update of the newest step is still under way when the host has ended it: told one step later.
+    assert rank.told_s[:2] == [0.0, 0.0]
+    assert rank.told_s[2:] == pytest.approx([backward_s + 0.005] * 3)
+
+
+def test_communication_beside_computing_is_no_wait() -> None:
+    """As FSDP2 does it: the host waits for the next layer's weights while the stream computes the last one."""
+    rank = Rank()
+    rank.gpu.compute(0.050)
+    rank.until(0.030)  # gathered long before they are needed
+    rank.gpu.compute(0.020)
+    rank.until(0.090)  # and these 0.02 s too late
+    rank.gpu.compute(0.010)
+    assert rank.own_s() == pytest.approx(0.080)
+
+
+def test_each_micro_batch_ends_its_own_waits() -> None:
+    rank = Rank()
+    for number in (1, 2, 3):
+        rank.gpu.compute(0.010)
+        rank.waits.handed_ns = 1
+        rank.gpu.stand_until(number * 0.030)
+        rank.waits.end(0)  # the block's end
+        rank.waits.end(0)
+    rank.gpu.compute(0.010)
+    rank.until(0.200)
+    assert rank.own_s() == pytest.approx(0.040)
+
+
+def test_a_wait_within_a_wait_counts_once() -> None:
+    rank = Rank()
+    rank.gpu.compute(0.010)
+    rank.waits.around(lambda: (rank.until(0.030), rank.until(0.050)))()
+    assert rank.own_s() == pytest.approx(0.010)
+
+
+def test_a_step_with_a_recovery_in_it_tells_nothing() -> None:
+    rank = Rank()
+    for _ in range(3):
+        rank.train_with_ddp(0.040)
+    rank.generation = 1
+    rank.gpu.compute(5.0)
+    rank.now_s = 20.0
+    rank.commit()
+    rank.train_with_ddp(0.060)
+    rank.train_with_ddp(0.060)
+    assert rank.told_s[3:] == pytest.approx([0.045, 0.045, 0.045, 0.065])
+
+
+def test_a_wait_that_fails_is_over_all_the_same() -> None:
+    rank = Rank()
+
+    def fail() -> None:
+        rank.now_s += 0.050
+        raise RuntimeError("a peer is gone")
+
+    with pytest.raises(RuntimeError, match="gone"):
+        rank.waits.around(fail)()
+    rank.gpu.compute(0.010)
+    rank.until(0.100)
+    assert rank.own_s() == pytest.approx(0.010)
+
+
+def test_a_graph_is_captured_without_our_events() -> None:
+    rank = Rank()
+    rank.gpu.capturing = True
+    rank.waits.handed_ns = 1
+    rank.until(0.010)
+    rank.waits.end(0)
+    assert rank.gpu.events == 1
+
+
+def test_events_are_used_again_and_there_is_an_end_to_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timing, "MOST_WAITS", 10)
+    rank = Rank()
+    made = []
+    for _ in range(20):
+        for _ in range(100):
+            rank.until(rank.now_s + 0.001)
+        rank.commit()
+        made.append(rank.gpu.events)
+    assert made[0] <= 22 and len(set(made[2:])) == 1
+    stuck = Rank()
+    stuck.gpu.compute(1e6)  # a GPU that hangs
+    for _ in range(100):
+        stuck.until(stuck.now_s + 0.001)
+        stuck.commit()
+    assert len(stuck.waits._ahead) == timing.MOST_STEPS and stuck.told_s[-1] == 0
+
+
+def test_the_loop_of_a_rank_on_a_gpu_counts_steps_by_that_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    rank = Rank()
+    for name in ("Event", "current_stream", "is_current_stream_capturing"):
+        monkeypatch.setattr(torch.cuda, name, getattr(rank.gpu, name))
+    session = MagicMock(device_type="cuda", generation_number=0, resumption_due=False)
+    session.machine.step_count = 10
+    loop = Loop(session, Mock(), cursor=None, until=None, become_rank=Mock(), take_over=Mock())
+    loop.gate._hook.remove()
+    for _ in range(4):
+        rank.gpu.compute(0.030)
+        loop._commit()
+        rank.now_s = rank.gpu.through_s
+    assert [call.args[1] for call in session.page.count_step.call_args_list] == [0, 30_000_000, 30_000_000]
+
+
+@pytest.mark.parametrize("name", ["record", "query", "elapsed_time"])
+def test_the_real_events_are_called_as_the_made_up_ones(name: str) -> None:
+    """The classes are there without a GPU, too; what they do there is not tested."""
+    ours, theirs = (inspect.signature(getattr(kind, name)).parameters for kind in (Event, torch.cuda.Event))
+    assert list(ours) == list(theirs)
+
+
+def test_torch_cuda_has_what_else_is_relied_on() -> None:
+    assert "enable_timing" in inspect.signature(torch.cuda.Event.__new__).parameters
+    inspect.signature(torch.cuda.current_stream).bind()
+    inspect.signature(torch.cuda.is_current_stream_capturing).bind()

@@ -1,0 +1,219 @@
+"""A cut frees everybody, wherever in a collective it stands: gloo alone would forget some who wait."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import gc
+import os
+import queue
+import random
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from keepstep.trainer.distributed import gloo
+from keepstep.trainer.distributed.gloo import GlooFabric
+from keepstep.trainer.distributed.process_group import ElasticGroup
+from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.runtime.error_classifier import in_brief
+from tests.prefork.commands import WITH_TORCH
+from tests.unit.trainer.distributed.slow_broadcast import tensor_of
+
+RANKS, ROUNDS, FREE_S = 3, 30, 20.0
+HALF_WAY = Path(__file__).with_name("half_way.py")
+
+
+def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:
+    """A connected elastic group in the middle of a step, without a session."""
+    registry = Groups(size)
+    group = ElasticGroup(registry, "default", list(range(size)), rank, size)
+    registry.members.append(group)
+    registry.follow(fabric)
+    group.connected(fabric.connect(store, rank, size, 60.0), 0)
+    registry.settle(place=Place.STEP)
+    return group
+
+
+def connected(round_number: int, size: int = RANKS) -> list[ElasticGroup]:
+    fabrics = [GlooFabric("127.0.0.1") for _ in range(size)]
+    for fabric in fabrics:
+        for other in fabrics:
+            if other is not fabric:
+                fabric.add_peers(other.endpoints)
+    store = dist.PrefixStore(f"{round_number}", dist.HashStore())
+    groups: dict[int, ElasticGroup] = {}
+
+    def connect(rank: int) -> None:
+        groups[rank] = elastic(fabrics[rank], store, rank, size)
+
+    threads = [threading.Thread(target=connect, args=(rank,)) for rank in range(size)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return [groups[rank] for rank in range(size)]
+
+
+def train(group: ElasticGroup, rank: int) -> None:
+    """Collectives of several sizes until one fails."""
+    tensors = [torch.full((size,), float(rank)) for size in (1, 3000, 100_000)]
+    with contextlib.suppress(ConnectionError):  # this is no training thread: it hears of a failure
+        while True:
+            for tensor in tensors:
+                group.broadcast(tensor, 0).wait()
+                group.allreduce([tensor]).wait()
+
+
+def test_whoever_stands_in_a_collective_is_free_after_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    # All ranks are this process: each takes the others' hold on a connection for gloo's, and looks at it to the end.
+    monkeypatch.setattr(gloo, "HOLD_S", 0.3)
+    dice = random.Random(5)
+    for number in range(ROUNDS):
+        groups = connected(number)
+        running = [
+            threading.Thread(target=train, args=(group, rank), daemon=True)
+            for rank, group in enumerate(groups)
+        ]
+        for thread in running:
+            thread.start()
+        time.sleep(dice.uniform(0.0, 0.01))
+        cutting = [threading.Thread(target=group.registry.fabric.cut) for group in groups]  # type: ignore[union-attr]
+        for thread in cutting:
+            thread.start()
+        for thread in running:
+            thread.join(FREE_S)
+        assert not any(thread.is_alive() for thread in running), f"round {number}: a rank waits for ever"
+        for thread in cutting:
+            thread.join()
+        for group in groups:
+            group.registry.drain()
+            group.registry.detach()
+
+
+def test_a_receive_may_take_as_long_as_it_likes() -> None:
+    """A limit to gloo's own wait for it ends the whole group when it is reached."""
+    receiver, sender = connected(0, 2)
+    received, late = torch.zeros(1), threading.Timer(0.2, lambda: sender.send([torch.ones(1)], 0, 5).wait())
+    work = receiver.recv([received], 1, 5)
+    late.start()
+    work.wait()
+    late.join()
+    assert float(received) == 1.0
+    assert not receiver.registry.poisoned
+    for group in (receiver, sender):
+        assert group.registry.fabric is not None
+        group.registry.fabric.cut()
+
+
+@contextlib.contextmanager
+def half_way(
+    folder: Path, sender: int, complain: Callable[[str], None] = lambda reason: None
+) -> Iterator[tuple[ElasticGroup, Any]]:
+    """A broadcast of two ranks whose other one is killed in the middle of the message."""
+    command = [sys.executable, str(HALF_WAY), str(folder), str(sender)]
+    with subprocess.Popen(command, env={**os.environ, **WITH_TORCH}) as peer:
+        try:
+            fabric, store = GlooFabric("127.0.0.1"), dist.FileStore(str(folder / "store"), 2)
+            fabric.add_peers([("127.0.0.1", int(store.get("port")))])
+            group = elastic(fabric, store, 0, 2)
+            group.registry.on_failure = complain
+            fabric.watch()
+            tensor, received = tensor_of(folder, 0), tensor_of(folder, 1 - sender)
+            if sender == 0:
+                tensor.fill_(1.0)
+            work: Any = group.broadcast(tensor, sender)
+            while received[1000] == 0.0:
+                pass
+        finally:
+            peer.kill()
+    assert received[-1] == 0.0, "the message was whole: this proves nothing"
+    yield group, work
+
+
+@pytest.mark.usefixtures("nursery")
+@pytest.mark.parametrize("waits_in", ["Python", "C++"])
+@pytest.mark.parametrize("sender", [0, 1])
+def test_a_peer_killed_in_the_middle_of_a_message_leaves_nobody_waiting(
+    tmp_path: Path, sender: int, waits_in: str
+) -> None:
+    """gloo tells neither the receiver of the rest nor its sender."""
+    with half_way(tmp_path, sender) as (group, work):
+        inner, fabric = work._operation.work, group.registry.fabric
+        assert fabric is not None
+        fabric.cut()
+        freed = threading.Thread(target=wait_and_detach, args=(group, work, waits_in), daemon=True)
+        freed.start()
+        freed.join(FREE_S)
+        assert not freed.is_alive(), "it waits for ever"
+        assert group.registry.poisoned
+        assert not inner.is_completed(), "gloo has ended it after all: nobody had to be freed"
+
+
+@pytest.mark.usefixtures("nursery")
+@pytest.mark.parametrize("sender", [0, 1])
+def test_a_peer_killed_in_the_middle_of_a_message_is_missed_before_anybody_says_so(
+    tmp_path: Path, sender: int
+) -> None:
+    """Where it died with its whole node, a survivor's complaint is what tells of it."""
+    complaints: queue.Queue[str] = queue.Queue()
+    with half_way(tmp_path, sender, complaints.put) as (group, work):
+        assert complaints.get(timeout=5.0) == "the connection to a rank at 127.0.0.1 has ended"
+        assert group.registry.poisoned and not work._operation.work.is_completed()
+        group.registry.fabric.cut()
+        group.registry.drain()
+
+
+def test_a_peer_may_leave_when_nobody_needs_it() -> None:
+    registry = Groups(2)
+    fabric = GlooFabric("127.0.0.1")
+    registry.follow(fabric)
+    for place, is_settled in ((Place.OUTSIDE, False), (Place.AFTER_GATE, False), (Place.CLOSING, True)):
+        registry.settle(place=place)
+        assert fabric.on_hangup("10.0.0.2") is is_settled
+        assert not registry.poisoned
+    registry.settle(place=Place.STEP)
+    assert fabric.on_hangup("10.0.0.2") and registry.poisoned
+
+
+def test_a_forked_process_frees_no_group_since_it_has_none_of_their_threads() -> None:
+    """A loader's worker collects garbage, too."""
+    gc.disable()  # here: what is garbage must still be there when the process is forked
+    try:
+        lost = weakref.ref(connected(0)[0])
+        assert lost() is not None  # a circle: its registry knows it
+        child = os.fork()
+        if child == 0:
+            faulthandler.disable()
+            gc.collect()
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    finally:
+        gc.enable()
+
+
+def wait_and_detach(group: ElasticGroup, work: Any, waits_in: str) -> None:
+    if waits_in == "C++":
+        work.get_future().wait()  # as DDP's reducer does
+    with contextlib.suppress(ConnectionError):
+        work.wait()
+    group.registry.drain()
+    group.registry.detach()  # the inner group's destructor would wait as well
+
+
+def test_a_failure_is_told_without_gloos_place_in_its_sources_and_its_good_wishes() -> None:
+    text = (
+        "gate: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:5: Connection reset "
+        "by peer. This is typically caused by a remote worker hanging or bugs in the application. GLHF!"
+    )
+    assert in_brief(text) == "gate: Read error [127.0.0.1]:5: Connection reset by peer"
+    assert in_brief("[1] is no reason") == "[1] is no reason"

@@ -1,0 +1,64 @@
+"""A forward that is left half-way ends for whoever asked to be told in any case, as it does for an exception."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed._composable import checkpoint
+
+from keepstep.errors import StepInterrupted
+from keepstep.trainer.distributed.interrupt import end_forwards
+
+
+class Lost(nn.Linear):
+    """The next module of a step that is lost."""
+
+    lost = False
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if self.lost:
+            raise StepInterrupted
+        return super().forward(x)
+
+
+def test_hooks_that_are_always_called_end_a_forward_that_was_left_from_the_inside_out() -> None:
+    inner = nn.Sequential(nn.Linear(2, 2), last := Lost(2, 2))
+    model = nn.Sequential(inner, nn.Linear(2, 2))
+    ended: list[tuple[str, int]] = []
+    for name, module in (("outer", model), ("inner", inner), ("first", inner[0]), ("last", last)):
+        module.register_forward_hook(
+            lambda _, arguments, output, name=name: ended.append((name, len(arguments))), always_call=True
+        )
+    inner.register_forward_hook(lambda *_: ended.append(("unasked", 0)))
+    last.lost = True
+    with pytest.raises(StepInterrupted) as caught:
+        model(torch.ones(1, 2))
+    assert ended == [("first", 1)]
+    end_forwards(caught.value)
+    assert ended == [("first", 1), ("last", 1), ("inner", 1), ("outer", 1)]
+
+
+def gradients(model: nn.Module, lost: Lost | None = None) -> list[torch.Tensor]:
+    """Of one step; if a module is lost, of the one that is computed again."""
+    if lost is not None:
+        lost.lost = True
+        with pytest.raises(StepInterrupted) as caught:
+            model(torch.ones(2, 4)).square().sum().backward()
+        lost.lost = False
+        end_forwards(caught.value)
+        del caught  # and with it the frames that hold what the step has left
+    model.zero_grad()
+    model(torch.ones(2, 4)).square().sum().backward()
+    return [parameter.grad.clone() for parameter in model.parameters() if parameter.grad is not None]
+
+
+def test_wherever_a_checkpointed_forward_was_left_the_next_step_is_computed_as_ever() -> None:
+    torch.manual_seed(0)
+    blocks = [nn.Sequential(nn.LayerNorm(4), Lost(4, 4), nn.ReLU(), Lost(4, 4)) for _ in range(3)]
+    model = nn.Sequential(*map(checkpoint, blocks), nn.Linear(4, 4))
+    undisturbed = gradients(model)
+    assert len(undisturbed) == 20
+    for block in blocks:
+        for lost in (block[1], block[3]):
+            assert all(map(torch.equal, undisturbed, gradients(model, lost)))

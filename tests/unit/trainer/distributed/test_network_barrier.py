@@ -1,0 +1,79 @@
+"""The gate of several nodes: everybody learns the largest value, nobody passes before all are there, a cut frees who waits."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+
+from keepstep.errors import UsageError
+from keepstep.trainer.distributed.barriers import GATE_TAG, FarGate
+from keepstep.trainer.distributed.process_group import ElasticGroup
+from tests.unit.trainer.distributed.test_gloo import connected
+
+WAIT_S = 20.0
+
+
+def gates_of(groups: list[ElasticGroup]) -> list[FarGate]:
+    return [FarGate(group.inner, rank, len(groups)) for rank, group in enumerate(groups)]
+
+
+def start(count: int, play: Callable[[int], Any]) -> list[threading.Thread]:
+    threads = [threading.Thread(target=play, args=(rank,), daemon=True) for rank in range(count)]
+    for thread in threads:
+        thread.start()
+    return threads
+
+
+def end(groups: list[ElasticGroup]) -> None:
+    for group in groups:
+        assert group.registry.fabric is not None
+        group.registry.fabric.cut()
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 6])
+def test_every_rank_learns_the_largest_value_gate_after_gate(size: int) -> None:
+    groups = connected(0, size)
+    gates = gates_of(groups)
+    learnt: list[list[int]] = [[] for _ in groups]
+
+    def play(rank: int) -> None:
+        for count in range(4 * size):
+            groups[rank].wait_for(gates[rank].contribute(100 + count if rank == count % size else 0))
+            learnt[rank].append(gates[rank].largest)
+
+    for thread in start(size, play):
+        thread.join(WAIT_S)
+    assert learnt == [[100 + count for count in range(4 * size)]] * size
+    end(groups)
+
+
+def test_nobody_passes_before_the_last_has_come_and_a_cut_frees_who_waits() -> None:
+    groups = connected(0, 5)
+    gates, outcomes = gates_of(groups), []
+
+    def play(rank: int) -> None:
+        try:
+            groups[rank].wait_for(gates[rank].contribute(1))
+            outcomes.append("passed")
+        except RuntimeError:
+            outcomes.append("failed")
+
+    threads = start(4, play)  # the fifth never comes
+    for thread in threads:
+        thread.join(0.1)
+    assert outcomes == []
+    end(groups)
+    for thread in threads:
+        thread.join(WAIT_S)
+    assert outcomes == ["failed"] * 4
+
+
+def test_a_scripts_message_cannot_be_taken_for_the_gates() -> None:
+    (group,) = connected(0, 1)
+    with pytest.raises(UsageError, match="tag 2147483647 is Keepstep's own"):
+        group.send([torch.ones(1)], 0, GATE_TAG)
+    end([group])

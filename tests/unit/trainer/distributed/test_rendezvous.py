@@ -1,0 +1,103 @@
+"""Connecting a generation asks its store for little: so many requests for each rank, however many ranks there are."""
+
+from __future__ import annotations
+
+import threading
+from array import array
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from keepstep.core.types import Generation
+from keepstep.trainer.distributed.gloo import GlooFabric, fold, unfold
+from keepstep.trainer.distributed.process_group import ElasticGroup
+from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.recovery import recovery
+from tests.unit.trainer.store_server import StoreOfAnAgent
+
+# Write where I am, read where all are; the same once more by gloo.
+REQUESTS_OF_A_RANK = 4
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Iterator[StoreOfAnAgent]:
+    served = StoreOfAnAgent(tmp_path)
+    yield served
+    served.close()
+
+
+class Ranks:
+    """All ranks of a generation, each on a node of its own and in a thread of its own."""
+
+    def __init__(self, agent: StoreOfAnAgent, size: int, number: int = 0) -> None:
+        workers = tuple(range(100, 100 + size))
+        self.generation = Generation(number=number, ranks=workers)
+        self.groups: list[ElasticGroup] = []
+        self.sessions: list[Any] = []
+        for rank, worker in enumerate(workers):
+            registry = Groups(size)
+            fabric = GlooFabric("127.0.0.1")
+            registry.follow(fabric)
+            self.groups.append(ElasticGroup(registry, "default", list(range(size)), rank, size))
+            registry.members.append(self.groups[-1])
+            self.sessions.append(
+                SimpleNamespace(
+                    worker=worker,
+                    store=agent.client(f"g{number}/"),
+                    fabric=fabric,
+                    node_gate=None,
+                    identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
+                    page=SimpleNamespace(generation=number),
+                )
+            )
+
+    def each(self, play: Any) -> None:
+        threads = [threading.Thread(target=play, args=(rank,)) for rank in range(len(self.groups))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    def connect(self, rank: int) -> None:
+        recovery.meet(self.sessions[rank], self.generation)
+        recovery.connect_group(self.sessions[rank], self.groups[rank])
+        self.groups[rank].registry.settle(place=Place.STEP)
+
+    def close(self) -> None:
+        for session in self.sessions:
+            session.store.close()
+            session.fabric.cut()
+
+
+def test_connecting_takes_the_same_few_requests_of_each_rank(agent: StoreOfAnAgent) -> None:
+    for number, size in enumerate((2, 5, 12)):
+        before, ranks = agent.requests, Ranks(agent, size, number)
+        ranks.each(ranks.connect)
+        assert agent.requests - before == REQUESTS_OF_A_RANK * size
+        sums = [torch.full((1,), float(rank)) for rank in range(size)]
+        ranks.each(lambda rank, ranks=ranks, sums=sums: ranks.groups[rank].allreduce([sums[rank]]).wait())
+        assert {float(total) for total in sums} == {size * (size - 1) / 2}
+        ranks.close()
+
+
+def test_what_gloo_wrote_comes_back_whole_and_a_run_of_numbers_takes_no_room() -> None:
+    head = b"an address of some kind"
+    run, gap = array("q", range(70, 70 + 2000)), array("q", [*range(70, 70 + 1999), 3000])
+    assert len(fold(head + run.tobytes(), 2000)) < 64
+    for value, size in ((head + run.tobytes(), 2000), (head + gap.tobytes(), 2000), (head, 2000), (b"", 1)):
+        assert unfold(fold(value, size), size) == value
+
+
+def test_who_did_not_come_is_named(agent: StoreOfAnAgent) -> None:
+    store = agent.client()
+    for part in (0, 1, 3):
+        store.set(f"member/{part}", b"here")
+    with pytest.raises(TimeoutError, match="member/2: not there"):
+        store.gather("member/", 4, 0.1)
+    store.set("member/2", b"late")
+    assert store.gather("member/", 4) == (b"here", b"here", b"late", b"here")
+    store.close()

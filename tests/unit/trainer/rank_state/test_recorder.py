@@ -1,0 +1,47 @@
+"""What a rank keeps of a step's start, and when it is put back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.errors import UsageError
+from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.runtime.checks import Checks
+from keepstep.trainer.state.registry import Protected
+from keepstep.wire.shared_memory import Page
+
+
+def test_a_redo_puts_the_start_of_its_step_back_but_not_into_a_state_received_since(tmp_path: Path) -> None:
+    own = {"seen": 1}
+    protected = Protected()
+    protected.add_per_rank(own=own)
+    page = Page.create(str(tmp_path / "page"), 0, 1 << 20)
+    recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
+
+    recorder.remember(5)
+    own["seen"] = 2
+    recorder.put_back(4)
+    assert own["seen"] == 2, "another step's"
+    recorder.put_back(5)
+    assert own["seen"] == 1
+
+    own["seen"] = 3  # a twin's state, at the same step
+    recorder.forget()
+    recorder.put_back(5)
+    assert own["seen"] == 3
+
+
+def test_what_has_grown_beyond_the_limit_since_protect_is_refused_at_the_loops_begin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keepstep.trainer.rank_state.recorder.MAX_STATE_BYTES", 1 << 16)
+    own = {"cache": b""}
+    protected = Protected()
+    protected.add_per_rank(own=own)
+    page = Page.create(str(tmp_path / "page"), 0, 1 << 20)
+    recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
+    own["cache"] = bytes(1 << 17)
+    with pytest.raises(UsageError, match=r"the limit is 65536.*largest: per rank own"):
+        recorder.write_start(0, "a" * 32, None, 0)

@@ -1,0 +1,128 @@
+"""Recovery that is overtaken: a generation may come while the connections of the one before it are being made."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from keepstep.core.types import Generation, Lineage, Vote
+from keepstep.core.worker.events import (
+    Connected,
+    CopyCompleted,
+    CopyStarted,
+    CutGroups,
+    Interrupted,
+    VotesCounted,
+    WorkerAction,
+    WorkerEvent,
+)
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.errors import UsageError
+from keepstep.trainer.distributed.store import StoreCut
+from keepstep.trainer.recovery import recovery
+from keepstep.trainer.runtime.session import Session
+
+OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
+
+
+class Overtaken:
+    """A worker that connects for OLDER. `during_dial()` runs when its store's socket is known."""
+
+    def __init__(self, during_dial: Callable[[], None] = lambda: None) -> None:
+        self.machine = WorkerMachine(1)
+        self.hear(OLDER)
+        self.lock = threading.RLock()
+        self.store: Any = None
+        self.node_gate = None
+        self.retired_stores: list[Any] = []
+        self.page, self.groups, self.copying, self.cut = Mock(), Mock(), threading.Event(), Mock()
+
+        def dial(own: Callable[[socket.socket], None]) -> socket.socket:
+            with socket.socket() as sock:
+                own(sock)
+                during_dial()
+                return sock
+
+        self.directory = SimpleNamespace(dial_store=lambda generation: dial)
+
+    def hear(self, generation: Generation) -> None:
+        self.machine.step(Interrupted(generation=generation))
+
+    @property
+    def generation_number(self) -> int:
+        assert self.machine.generation is not None
+        return self.machine.generation.number
+
+    def is_current(self, generation: Generation) -> bool:
+        return Session.is_current(self, generation)  # type: ignore[arg-type]
+
+
+def test_nobody_waits_in_the_store_of_a_generation_that_was_over_before_it_was_made() -> None:
+    session: Any = Overtaken()
+    session.hear(NEWER)  # the thread still lets the old groups go: there is nothing of OLDER to cut yet
+    with pytest.raises(StoreCut):
+        recovery.open_fabric(session, OLDER)
+
+
+def test_groups_that_are_made_for_a_generation_that_is_over_are_cut_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recovery, "make_fabric", Mock())
+    session: Any = Overtaken(lambda: session.hear(NEWER))
+    recovery.open_fabric(session, OLDER)
+    session.cut.assert_called_once()
+
+    undisturbed: Any = Overtaken()
+    recovery.open_fabric(undisturbed, OLDER)
+    undisturbed.cut.assert_not_called()
+
+
+class Receiving(Overtaken):
+    """The same worker, told by the verdict to copy worker 0's state."""
+
+    def __init__(self) -> None:
+        self.fabric = None
+        super().__init__()
+        self.todo: deque[WorkerAction] = deque()
+        self.machine.shard = "s"
+        self.tell(Connected(generation=OLDER.number))
+        held = Vote(worker=0, rank=0, shard="s", held_shard="s", step=3, lineage=Lineage("a" * 32, 3))
+        empty = Vote(worker=1, rank=1, shard="s", held_shard=None, step=None, lineage=None)
+        self.todo.clear()
+        self.tell(VotesCounted(generation=OLDER.number, votes=(held, empty)))
+
+    def tell(self, event: WorkerEvent) -> None:
+        self.todo += [action for action in self.machine.step(event) if not isinstance(action, CutGroups)]
+
+    def next_action(self) -> WorkerAction:
+        assert self.todo, "it would wait for ever"
+        return self.todo.popleft()
+
+
+def test_a_generation_between_a_copys_end_and_the_word_of_it_is_entered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The source dies when it has sent everything: the store is cut under a target that holds its state already."""
+    session: Any = Receiving()
+    entered: list[Generation] = []
+
+    def receive(action: object) -> Any:
+        for event in (CopyStarted(), CopyCompleted(), Interrupted(generation=NEWER)):
+            session.tell(event)
+        raise StoreCut("the store was cut")
+
+    def connect(self: object, generation: Generation) -> None:
+        entered.append(generation)
+        raise UsageError("that is all of this test")
+
+    monkeypatch.setattr(recovery.Recovery, "_connect", connect)
+    with pytest.raises(UsageError):
+        recovery.Recovery(session, receive, Mock()).run()
+    assert entered == [NEWER]

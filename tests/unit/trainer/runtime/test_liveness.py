@@ -1,0 +1,96 @@
+"""Who is killed is felt to be dying long before the kernel says that it is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from keepstep.agent.watchdog.liveness import deadly_signal
+
+MUCH = 1 << 30
+HEAVY = f"""
+import sys, time
+from keepstep.trainer import pulse
+pulse.Pulse(sys.argv[1], b"hello")
+memory = bytearray({MUCH})
+memory[::4096] = bytes(len(memory[::4096]))  # the kernel gives each page when it is written to
+print("ready", flush=True)
+while True:
+    pass
+"""
+
+
+def test_two_connections_end_at_once_and_one_of_them_before_its_memory_is_free(tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
+        agent.bind(str(tmp_path / "agent"))
+        agent.listen()
+        agent.settimeout(30)
+        command = [sys.executable, "-c", HEAVY, str(tmp_path / "agent")]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as heavy:
+            pulses = [agent.accept()[0] for _ in range(2)]
+            assert all(len(pulse.recv(64)) > len(b"hello") for pulse in pulses)
+            assert heavy.stdout is not None and heavy.stdout.readline() == b"ready\n"
+            assert not select.select(pulses, [], [], 0.1)[0]
+            assert asyncio.run(deadly_signal(heavy.pid)) is None, "it lives"
+
+            gone = os.pidfd_open(heavy.pid)
+            killed_s = time.monotonic()
+            heavy.kill()
+            assert select.select(pulses, [], [], 10)[0]
+            assert not select.select([gone], [], [], 0)[0], "this proves nothing: it is gone already"
+            assert asyncio.run(deadly_signal(heavy.pid)) == signal.SIGKILL
+            felt_s = time.monotonic() - killed_s
+            select.select([gone], [], [], 10)
+            print(f"felt after {felt_s:.4f} s, gone after {time.monotonic() - killed_s:.4f} s")
+            os.close(gone)
+        assert asyncio.run(deadly_signal(heavy.pid)) is None, "nobody is there any more"
+        for pulse in pulses:
+            pulse.close()
+
+
+def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(tmp_path: Path) -> None:
+    path, code = tmp_path / "agent", "import sys, time; from keepstep.trainer import pulse; "
+    code += "pulse.RETRY_S = 0.01; pulse.Pulse(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
+    with subprocess.Popen([sys.executable, "-c", code, str(path)], stdout=subprocess.PIPE) as worker:
+        assert worker.stdout is not None and worker.stdout.readline() == b"\n"
+        time.sleep(0.3)  # some dozens of attempts
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
+            agent.bind(str(path))
+            agent.listen()
+            agent.settimeout(30)
+            for _ in range(4):  # two at a time
+                agent.accept()[0].close()
+        tables = [len(os.listdir(table)) for table in Path(f"/proc/{worker.pid}/task").glob("*/fd")]
+        assert len(tables) == 3 and sorted(tables)[:2] <= [1, 1], tables
+        worker.kill()
+
+
+def test_an_agent_that_is_back_is_not_kept_waiting_for_the_next_attempt(tmp_path: Path) -> None:
+    path, code = tmp_path / "agent", "import sys; from keepstep.trainer import pulse; pulse.RETRY_S = 600.0; "
+    code += "held = pulse.Pulse(sys.argv[1], b'hello')\nfor _ in sys.stdin: held.agent_is_back()"
+    command = [sys.executable, "-c", code, str(path)]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
+        agent.bind(str(path))
+        agent.listen()
+        agent.settimeout(0.2)
+        with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as worker:
+            assert worker.stdin is not None
+            for _ in range(2):  # each time they are lost, and come again once they are told
+                pulses: list[socket.socket] = []
+                deadline_s = time.monotonic() + 60
+                while len(pulses) < 2:
+                    assert time.monotonic() < deadline_s, "no pulse"
+                    worker.stdin.write(b"\n")
+                    with contextlib.suppress(TimeoutError):
+                        pulses.append(agent.accept()[0])
+                for pulse in pulses:
+                    pulse.close()
+            worker.kill()

@@ -1,0 +1,104 @@
+"""gloo's threads preempt nobody, and the script's own thread stays what it was.
+
+A target that prepares itself yields to those who train, as any user, and nothing of that is left afterwards.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import multiprocessing
+import os
+import subprocess
+import threading
+import time
+from multiprocessing.connection import Connection
+
+import pytest
+import torch.distributed as dist
+
+from keepstep.trainer.distributed.gloo import GlooFabric
+from keepstep.trainer.runtime import priority as niceness
+
+
+def test_the_threads_of_a_group_are_batch_threads_and_their_maker_is_none() -> None:
+    before, own = set(os.listdir("/proc/self/task")), os.sched_getscheduler(0)
+    group = GlooFabric("127.0.0.1").connect(dist.HashStore(), 0, 1, 5.0)
+    new = set(os.listdir("/proc/self/task")) - before
+    assert {os.sched_getscheduler(int(thread)) for thread in new} == {os.SCHED_BATCH}
+    assert os.sched_getscheduler(0) == own
+    group.barrier().wait()
+
+
+NOBODY = 65534
+PR_SET_DUMPABLE = 4
+
+
+def share(task: int) -> tuple[int, int]:
+    """What a thread may take of the processor: its priority, and how many cores."""
+    return os.getpriority(os.PRIO_PROCESS, task), len(os.sched_getaffinity(task))
+
+
+def session_weight(wanted: int) -> int:
+    """The session's nice value, once it is as wanted or after a while; as wanted where there is no such thing."""
+    until_s = time.monotonic() + 5.0
+    while niceness.AUTOGROUP.exists():
+        found = int(niceness.AUTOGROUP.read_text().split()[-1])
+        if found == wanted or time.monotonic() > until_s:
+            return found
+        time.sleep(0.01)
+    return wanted
+
+
+def measure(told: Connection, user: int | None) -> None:
+    """In a session of its own: this thread, one that is there before, and a thread and a process started meanwhile."""
+    os.setsid()
+    if user is not None:
+        os.setgroups([])
+        os.setuid(user)
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)  # as after exec: /proc/self is its own
+    ends, tasks = threading.Event(), []
+
+    def start_thread() -> None:
+        there = threading.Event()
+
+        def live() -> None:
+            tasks.append(threading.get_native_id())
+            there.set()
+            ends.wait()
+
+        threading.Thread(target=live, daemon=True).start()
+        there.wait()
+
+    tasks.append(threading.get_native_id())
+    start_thread()
+    before = [share(task) for task in tasks]
+    niceness.step_back()
+    start_thread()
+    with subprocess.Popen(["sleep", "60"]) as child:
+        tasks.append(child.pid)
+        meanwhile = [share(task) for task in tasks]
+        weights = [session_weight(niceness.BACK)]
+        niceness.step_forward()
+        after = [share(task) for task in tasks]
+        weights.append(session_weight(0))
+        child.kill()
+    told.send((before[0], meanwhile, after, weights))
+    ends.set()
+
+
+@pytest.mark.parametrize("user", [None, NOBODY], ids=["as whoever tests", "as an ordinary user"])
+def test_it_yields_with_all_that_it_starts_and_comes_forward_with_all_of_it(user: int | None) -> None:
+    if user is not None and os.getuid() != 0:
+        pytest.skip("only root can become somebody else")
+    context = multiprocessing.get_context("fork")
+    here, there = context.Pipe()
+    process = context.Process(target=measure, args=(there, user))
+    process.start()
+    assert here.poll(20), "it said nothing"
+    before, meanwhile, after, weights = here.recv()
+    process.join(20)
+    assert len(set(meanwhile)) == 1, "threads of before, threads and processes of now"
+    priority, cores = meanwhile[0]
+    assert priority == before[0] + niceness.BACK or cores == 1
+    assert set(after) == {before}
+    assert weights == [niceness.BACK, 0]

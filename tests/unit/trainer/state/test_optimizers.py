@@ -1,0 +1,45 @@
+"""Optimizer state that is made to fit a twin's: whatever the parts are called, and however many they are."""
+
+from __future__ import annotations
+
+import time
+
+import torch
+from torch import nn
+
+from keepstep.trainer.state.registry import Protected
+
+
+def trained(parameters: int, name: str = "model") -> tuple[Protected, torch.optim.Optimizer]:
+    net = nn.ParameterList(torch.ones(1) for _ in range(parameters))
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
+    protected = Protected()
+    protected.add(models={name: net}, optimizer=optimizer)
+    for parameter in net:
+        parameter.grad = torch.ones(1)
+    optimizer.step()
+    return protected, optimizer
+
+
+def test_a_slash_in_the_scripts_own_names_does_no_harm() -> None:
+    source, _ = trained(3, "a/b")
+    target, optimizer = trained(3, "a/b")
+    optimizer.state.clear()
+    assert target.ensure(source.spec()).keys() == source.tensors().keys()
+    assert sum("momentum_buffer" in name for name in target.tensors()) == 3
+
+
+def test_four_times_the_parameters_take_about_four_times_as_long() -> None:
+    """They took sixteen times: 5 s for a model of 2,000 parameters."""
+
+    def spent_s(parameters: int) -> float:
+        (source, _), (target, optimizer) = trained(parameters), trained(parameters)
+        spec, spent = source.spec(), []
+        for _ in range(3):
+            optimizer.state.clear()
+            began_s = time.thread_time()
+            target.ensure(spec)
+            spent.append(time.thread_time() - began_s)
+        return min(spent)
+
+    assert spent_s(4_000) < 10 * spent_s(1_000)

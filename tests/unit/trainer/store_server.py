@@ -1,0 +1,62 @@
+"""A generation's store as an agent serves it, in a thread of this process; it counts what it is asked."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.agent.peers.store import GenerationStore, StoreSession
+from keepstep.trainer.distributed.store import AgentStore
+from keepstep.wire.codec import encode
+from keepstep.wire.framing import frame, read_frame
+
+
+class StoreOfAnAgent:
+    """`requests`: of all clients together."""
+
+    def __init__(self, folder: Path) -> None:
+        self.requests = 0
+        self._path = str(folder / "store")
+        self._store = GenerationStore()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever)
+        self._thread.start()
+        self._server = self._run(asyncio.start_unix_server(self._serve, self._path, backlog=4096))
+
+    def _run(self, work: object) -> asyncio.Server:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()  # type: ignore[arg-type, return-value]
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        session = StoreSession(self._store, lambda reply: writer.write(frame(encode(reply))))
+        while (data := await read_frame(reader)) is not None:
+            self.requests += 1
+            session.received(data)
+        writer.close()
+
+    def client(self, prefix: str = "g0/") -> AgentStore:
+        """A rank's connection."""
+
+        def dial(own: Callable[[socket.socket], None]) -> socket.socket:
+            sock = socket.socket(socket.AF_UNIX)
+            own(sock)
+            sock.connect(self._path)
+            return sock
+
+        store = AgentStore(prefix)
+        store.connect(dial)
+        return store
+
+    def close(self) -> None:
+        """End the thread; clients are closed before."""
+
+        async def close() -> None:
+            self._server.close()
+            await asyncio.sleep(0)
+
+        self._run(close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()

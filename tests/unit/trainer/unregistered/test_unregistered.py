@@ -1,0 +1,228 @@
+"""Which values of a training loop are reported as unregistered state."""
+
+from __future__ import annotations
+
+import json
+import runpy
+import textwrap
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keepstep.trainer.state.registry import Protected
+from keepstep.trainer.step import Step
+from keepstep.trainer.unregistered.watch import watch_unregistered
+
+PRELUDE = """
+import collections, copy, dataclasses, io, itertools, random, time, weakref
+import numpy as np, torch
+from tqdm import tqdm
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(2, 2)
+        self.drop, self.scale, self.aux = torch.nn.Dropout(), 1.0, None
+    def forward(self, x):
+        self.aux = x.sum()
+        return super().forward(x) * self.scale
+
+class Warmup(torch.nn.Module):
+    calls = 0
+    def forward(self, x):
+        self.calls += 1
+        return x * self.calls
+
+class Meter:
+    def __init__(self):
+        self.reset()
+    def reset(self):
+        self.total = self.last = 0
+    def update(self, value):
+        self.last = value
+        self.total += value
+
+@dataclasses.dataclass(slots=True)
+class Curriculum:
+    level: int = 0
+    def advance(self):
+        self.level += 1
+        return self.level
+
+class Saved(Meter):
+    def state_dict(self): return vars(self)
+    def load_state_dict(self, state): vars(self).update(state)
+
+class Lazy:
+    def __getattr__(self, name): raise SystemExit(name)
+    @property
+    def __class__(self): raise SystemExit
+
+position = 0
+def next_position():
+    global position
+    position += 1
+    return position
+
+def counter():
+    count = 0
+    def advance():
+        nonlocal count
+        count += 1
+        return count
+    return advance
+
+model = Net()
+optimizer = torch.optim.AdamW(model.parameters())
+protected.add(model=model, optimizer=optimizer)
+
+def train(x=1.0):
+    loss = model(torch.randn(2) * x).sum() + model.aux
+    loss.backward()
+    optimizer.step()
+    return loss
+"""
+
+# Setup, loop body, and the expected suspects with whether they affect training.
+CASES = {
+    "prefetch": ("ahead = torch.randn(2)", "x, ahead = ahead, torch.randn(2); train(x)", {"ahead": True}),
+    "queue": ("q = collections.deque([torch.ones(2)])", "q.append(torch.randn(2)); train(q.popleft())", {"q": True}),
+    "in-place tensor": ("h = torch.ones(2)", "h.mul_(0.9); train(h)", {"h": True}),
+    "array": ("a = np.ones(2)", "a[step.number % 2] += 1; train(a.sum())", {"a": True}),
+    "iterator": ("it = itertools.cycle([1, 2])", "train(next(it))", {"it": True}),
+    "restarted iterator": ("it = iter([1, 2])", "try: x = next(it)\nexcept StopIteration: it = iter([1, 2])", {"it": True}),
+    "file": ("f = open(__file__)", "train(len(f.readline()))\nif step.index == 16: f.close()", {"f": True}),
+    "generators": (
+        "a, b, c, unused = torch.Generator(), np.random.default_rng(), random.Random(), random.Random()",
+        "train(torch.rand(1, generator=a) + b.random() + c.random())",
+        {"a": True, "b": True, "c": True},
+    ),
+    "learning rate": ("n = 0", "for g in optimizer.param_groups: g['lr'] = n / 10\ntrain(); n += 1", {"n": True}),
+    "indexed result": ("n = 0", "n += 1; train(divmod(n, 2)[0])", {"n": True}),
+    "condition": ("n = 0", "n = 1 - n\nif n: train()", {"n": True}),
+    "rare change": ("w = 1", "if step.index == 11: w /= 2\ntrain(w)", {"w": True}),
+    "first value": ("w = None", "loss = train(w or 1)\nif w is None: w = loss.item()", {"w": True}),
+    "object": ("c = Curriculum()", "train(c.advance())", {"c.level": True}),
+    "module": ("m = torch.nn.Sequential(Warmup(), model); protected.add(m=m)", "train(m(torch.ones(2)))", {"m[0].calls": True}),
+    "dict": ("d = {'n': 0}", "d['n'] += 1; train(d['n'])", {"d": True}),
+    "global": ("", "train(next_position())", {"position": True}),
+    "closure": ("tick = counter()", "train(tick())", {"count": True}),
+    "averaged model": ("ema = torch.optim.swa_utils.AveragedModel(model)", "train(); ema.update_parameters(model)", {"ema": True}),
+    "update through .data": ("ema = copy.deepcopy(model)", "train()\nfor p in ema.parameters(): p.data.mul_(0.9)", {"ema": True}),
+    "copied model": ("old = copy.deepcopy(model)", "old.load_state_dict(model.state_dict()); train()", {}),
+    "frozen model": ("teacher = Net()", "train(teacher(torch.randn(2)))", {}),
+    "two of one class": ("a, b = Meter(), Meter()", "if step.micro: a.reset(); a.update(0)\nb.update(1)", {"b.total": False}),
+    "returned with a time": (
+        "mean = spent = 1\ndef timed(x): return train(x).item(), time.time()",
+        "loss, dt = timed(mean); mean = (mean + loss) / 2; spent += dt",
+        {"mean": True},
+    ),
+    "running loss": ("total = 0", "total += train().item(); print(total / 2)", {"total": False}),
+    "history": ("seen = []", "seen.append(train().item())", {"seen": False}),
+    "meters": (
+        "losses, times = Meter(), Meter(); end = time.time()",
+        "losses.update(train().item()); times.update(time.time() - end); end = time.time()",
+        {"losses.total": False},
+    ),
+    "timers": (
+        "t0 = time.time(); spent = speed = 0; all_dt = []; clock = time.perf_counter; last = clock()",
+        "train(); t1 = time.time(); dt, t0 = t1 - t0, t1; spent += dt; all_dt.append(dt)\n"
+        "speed = 0.9 * speed + 1 / dt\nif clock() - last > 0: last = clock(); model.state_dict()",
+        {},
+    ),
+    "progress bar": ("bar = tqdm(); out = io.StringIO()", "bar.update(1); out.write('x')", {}),
+    "assigned first": ("x = loss = 0", "x = torch.randn(2); loss = train(x); print(loss)", {}),
+    "both branches": ("", "if step.micro: x = 1\nelse: x = 2\ntrain(x)", {}),
+    "same condition": ("on = True", "if on: x = step.index\ntrain()\nif on: train(x)", {}),
+    "reset per step": ("", "if step.micro == 0: total = 0\ntotal += train(); print(total)", {}),
+    "reset object": ("m = Meter()", "m.reset(); m.update(step.index); train(m.total)", {}),
+    "derived": ("", "model.scale = model.drop.p = 1 / (step.index + 1); train()", {}),
+    "reseeded": ("g = torch.Generator()", "g.manual_seed(step.index); train(torch.rand(1, generator=g))", {}),
+    "reseeded by a helper": (
+        "g = torch.Generator()\ndef draw(gen, seed):\n    gen.manual_seed(seed)\n    return torch.rand(1, generator=gen)",
+        "train(draw(g, step.index))",
+        {},
+    ),
+    "default generators": ("g = torch.manual_seed(0)", "train(random.random() + np.random.rand())", {}),
+    "scratch buffer": ("b = torch.ones(2); d = {}", "b.copy_(torch.rand(2)); d['x'] = train(b); print(d)", {}),
+    "lazy constant": ("mask = None", "if mask is None: mask = torch.ones(2)\ntrain(mask)", {}),
+    "views of weights": ("w = model.state_dict()", "train(); print(w)", {}),
+    "registered": (
+        "h = []; s = {'n': 0, 'h': h}; g = random.Random(); m = Saved(); protected.add_per_rank(s=s, g=g, m=m)",
+        "s['n'] += 1; h.append(g.random()); m.update(1); train(s['n'] + m.total)",
+        {},
+    ),
+    "proxies": ("lazy = Lazy(); dead = weakref.proxy(Meter()); n = 0", "n += 1; train(n)", {"n": True}),
+}  # fmt: skip
+
+
+def run_script(folder: Path, text: str) -> tuple[dict[str, bool], Any]:
+    messages: list[str] = []
+    session: Any = SimpleNamespace(
+        protected=Protected(), rehearsing=False, generation_number=0, rank=0, messages=messages,
+        say=messages.append, identity=SimpleNamespace(run_dir=folder),
+    )  # fmt: skip
+    (folder / "reports").mkdir()
+    report = folder / "reports" / "unregistered-0.jsonl"
+    report.touch()
+    script = folder / "train.py"
+    script.write_text(PRELUDE + text)
+    steps: Any = (Step(None, number=i // 2, micro=i % 2, index=i, batch=None) for i in range(17))
+    names = {
+        "steps": watch_unregistered(steps, session, None),
+        "protected": session.protected,
+        "session": session,
+    }
+    runpy.run_path(str(script), names, "__main__")
+    found = map(json.loads, report.read_text().splitlines())
+    return {one["name"]: one["affects_training"] for one in found}, session
+
+
+@pytest.mark.parametrize("in_function", [False, True])
+@pytest.mark.parametrize("case", CASES)
+def test_suspects(case: str, in_function: bool, tmp_path: Path) -> None:
+    setup, body, expected = CASES[case]
+    text = f"{setup}\nfor step in steps:\n{textwrap.indent(body, '    ')}\n"
+    if in_function:
+        text = f"def main():\n{textwrap.indent(text, '    ')}main()\n"
+    found, session = run_script(tmp_path, text)
+    assert found == expected, session.messages
+    assert len(session.messages) == len(expected), session.messages
+    assert bool(session.protected.take_inexact()) == any(expected.values())
+
+
+def test_enumerate_index_is_found_through_a_wrapper(tmp_path: Path) -> None:
+    found, session = run_script(tmp_path, "for i, step in enumerate(tqdm(steps)):\n    train(i + step.index)")
+    assert found == {"i": True}
+    assert "step.index" in session.messages[0]
+
+
+def test_late_change_is_found_after_a_recovery(tmp_path: Path) -> None:
+    text = """
+w = 1
+for step in steps:
+    train(w)
+    if step.index == 9: w, session.generation_number = 2, 1
+    if step.index == 10: break
+"""
+    assert run_script(tmp_path, text)[0] == {"w": True}
+
+
+def test_inspection_keeps_no_activation_alive(tmp_path: Path) -> None:
+    text = """
+def main():
+    x = torch.ones(2)
+    for step in steps:
+        previous = weakref.ref(x)
+        x = torch.ones(2)
+        assert previous() is None
+main()
+"""
+    assert run_script(tmp_path, text)[0] == {"x": True}
+
+
+def test_failed_inspection_does_not_stop_the_loop(tmp_path: Path) -> None:
+    text = "protected.whole_tensors = None\nfor step in steps: pass\nassert step.index == 16"
+    [message] = run_script(tmp_path, text)[1].messages
+    assert message.startswith("cannot check the loop")
