@@ -30,7 +30,7 @@ def imported_once() -> Iterator[None]:
     """Until the end of the block, `keepstep` and the workers of `--preload` are forked. Raises TimeoutError."""
     with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp") as folder:  # a socket's path is short
         workers, commands = Path(folder) / "workers", Path(folder) / "commands"
-        paths = [os.environ.get("PYTHONPATH", ""), str(ROOT / "tests" / "thrift")]
+        paths = [os.environ.get("PYTHONPATH", ""), str(ROOT / "tests" / "prefork")]
         found = {"TEST_NURSERY": str(workers), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
         with (
             importing("tests.prefork.workers", str(workers), "torch"),

@@ -31,7 +31,7 @@ JOB_VARIABLES = (
     *(f"KEEPSTEP_{name}" for name in ("SOCKET", "TOKEN", "JOB", "WORKER", "NODE", "SLOT", "PAGE", "RUN_DIR")),
     *("KEEPSTEP_FAULTS", "KEEPSTEP_FINGERPRINT", "KEEPSTEP_DISABLE", "KEEPSTEP_CONFIG"),
 )
-THRIFT = str(Path(__file__).parent / "thrift")
+THRIFT = str(Path(__file__).parent / "prefork")
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import importlib.util
 import io
 import sys
 from collections.abc import Sequence
@@ -58,7 +57,7 @@ class _LazyGroup(TyperGroup):
     """Loads a command's file when that command is asked for."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return [name for name in COMMANDS if importlib.util.find_spec(f"keepstep.cli.{name}") is not None]
+        return list(COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         return command_of(cmd_name) if cmd_name in self.list_commands(ctx) else None
@@ -66,7 +65,7 @@ class _LazyGroup(TyperGroup):
 
 @functools.cache  # a command's flags take typer as long to build as all the rest of a short command
 def command_of(name: str) -> Any:
-    module = importlib.import_module(f"keepstep.cli.{name}")
+    module = importlib.import_module(f"keepstep.cli.commands.{name}")
     if hasattr(module, "app"):
         command = build_command(module.app)
     else:

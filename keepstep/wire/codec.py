@@ -19,16 +19,9 @@ import typing
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, Union
 
-from keepstep.core import actions, events
-from keepstep.core import events as fill_events
-from keepstep.core import events as health_events
-from keepstep.core import events as move_events
-from keepstep.core import events as replica_events
-from keepstep.core import events as script_events
-from keepstep.core import types as nouns
-from keepstep.core.failover import messages as votes
 from keepstep.errors import WireError
 from keepstep.wire import messages
+from keepstep.wire.registry import MESSAGE_TYPES, TAGS
 
 Convert = Callable[[Any], Any]
 
@@ -36,43 +29,13 @@ _MAX_SHOWN = 80
 _MAX_DEPTH = 64
 
 
-def _known_types() -> dict[str, type]:
-    """Every dataclass of the protocol, by name. A name used twice would make messages ambiguous."""
-    known: dict[str, type] = {}
-    core = (
-        nouns,
-        events,
-        move_events,
-        fill_events,
-        health_events,
-        replica_events,
-        script_events,
-        votes,
-        actions,
-    )
-    for module in (*core, messages):
-        for name, thing in vars(module).items():
-            if (
-                isinstance(thing, type)
-                and dataclasses.is_dataclass(thing)
-                and thing.__module__ == module.__name__
-            ):
-                if name in known:
-                    raise TypeError(f"two messages are called {name}")
-                known[name] = thing
-    return known
-
-
-MESSAGE_TYPES: Mapping[str, type] = types.MappingProxyType(_known_types())
-
-
 def encode(message: object) -> bytes:
     """The message as UTF-8 JSON. Raises WireError when it is no message or a field does not fit its type."""
     cls: type = type(message)
-    if MESSAGE_TYPES.get(cls.__name__) is not cls:
+    if cls not in TAGS:
         raise WireError(f"{cls.__name__} is no message of the protocol")
     body = _schema(cls).encode(message)
-    return _ENCODER.encode({"type": cls.__name__, **body}).encode()
+    return _ENCODER.encode({"type": TAGS[cls], **body}).encode()
 
 
 def decode(data: bytes) -> Any:

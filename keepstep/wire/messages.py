@@ -10,9 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from keepstep.core import events
-from keepstep.core import events as move_events
-from keepstep.core import events as replica_events
-from keepstep.core import events as script_events
 
 PROTOCOL_VERSION = 13
 WHOLE = "whole"  # of a journal: see Fetch
@@ -22,11 +19,11 @@ WHOLE = "whole"  # of a journal: see Fetch
 TOLD_AGAIN = (
     events.Complained,
     events.FingerprintTaken,
-    move_events.LendReady,
-    move_events.MoveReady,
-    replica_events.RecoveryInexact,
+    events.LendReady,
+    events.MoveReady,
+    events.RecoveryInexact,
     events.Resumed,
-    script_events.ScriptEnded,
+    events.ScriptEnded,
     events.ScriptFailed,
     events.SelfCheckFailed,
     events.SelfCheckPassed,

@@ -18,7 +18,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import keepstep.cli
 from keepstep.cli.main import COMMANDS, command_of
 from tests.prefork.forking import fork_commands
 
@@ -28,8 +27,10 @@ WITH_TORCH = {"TEST_WITH_TORCH": "1"}
 
 
 def main(path: str) -> None:
-    for module in pkgutil.iter_modules(keepstep.cli.__path__, "keepstep.cli."):
-        importlib.import_module(module.name)
+    for package in ("config", "client", "launcher", "tools", "cli"):
+        path_entries = importlib.import_module(f"keepstep.{package}").__path__
+        for module in pkgutil.walk_packages(path_entries, f"keepstep.{package}."):
+            importlib.import_module(module.name)
     for name in COMMANDS:
         command_of(name)
     for name in USED_LATE:

@@ -24,6 +24,7 @@ QUICK = (
     "tests/integration/launch/test_run_jobs.py",
     "tests/integration/launch/test_live_job.py",
     "tests/unit",
+    "tests/support",
     "tests/scenarios",
     "tests/browser",
 )

@@ -137,7 +137,7 @@ def test_packaged_data_files_are_found(installed: Installation) -> None:
 
 
 def test_gpu_test_workload_is_installed(installed: Installation) -> None:
-    module = installed.run("python -c 'from keepstep.cli.doctor_gpu import runs; print(runs.WORKLOAD)'")
+    module = installed.run("python -c 'from keepstep.tools.doctor import gpu_runs; print(gpu_runs.WORKLOAD)'")
     assert "--state-mb" in installed.run(f"python -m {module.strip()} --help")
 
 

@@ -16,6 +16,7 @@ import sys
 import time
 from pathlib import Path
 
+import keepstep
 from keepstep.agent.logs.files import tail
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.pool import Worker
@@ -25,7 +26,7 @@ from keepstep.wire.signals import STACKS_SIGNAL
 ANSWER_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20
 
-_PACKAGE = str(Path(__file__).resolve().parent.parent) + os.sep
+_PACKAGE = str(Path(keepstep.__file__).resolve().parent) + os.sep
 _FOREIGN = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen")
 _DUMPED_FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+) in (?P<name>.+)$')
 _SPIED_FRAME = re.compile(r"^\s+(?P<name>\S+) \((?P<file>[^()]+):(?P<line>\d+)\)$")

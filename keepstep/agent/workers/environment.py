@@ -30,7 +30,7 @@ _FOREIGN_PREFIX = "TORCHELASTIC_"
 _LAUNCHERS_OWN = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
 _START_SPARE = (
-    "import sys; sys.path.append(sys.path.pop(0)); from keepstep.trainer import spare_start; "
+    "import sys; sys.path.append(sys.path.pop(0)); from keepstep.trainer.runtime import spare_start; "
     "sys.path.insert(0, sys.path.pop()); spare_start.main()"
 )
 

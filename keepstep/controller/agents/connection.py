@@ -32,6 +32,7 @@ from keepstep.errors import WireError
 from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
+from keepstep.wire.registry import TAGS
 from keepstep.wire.times import placed
 
 log = logging.getLogger("keepstep.controller")
@@ -92,7 +93,7 @@ AGENT_EVENTS = (
 
 # How they begin on the wire (see `keepstep.wire.codec`).
 _JOINED = tuple(
-    f'{{"type":"{kind.__name__}"'.encode() for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeVerdict)
+    f'{{"type":"{TAGS[kind]}"'.encode() for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeVerdict)
 )
 
 

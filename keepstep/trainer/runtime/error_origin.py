@@ -10,14 +10,16 @@ from types import FrameType, TracebackType
 
 import torch
 
+import keepstep
+
 # These run a call or an object of the script on its behalf: what they raise is raised without Keepstep too.
-_FORWARDING_MODULES = frozenset({"elastic", "work", "buckets", "nccl", "plain"})
+_FORWARDING_MODULES = frozenset({"process_group", "work", "ddp", "nccl", "passthrough"})
 _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
 )
-_DATA_LOADING_MODULES = ("keepstep.trainer.data.map_style", "keepstep.trainer.loaders")
+_DATA_LOADING_PACKAGE = "keepstep.trainer.data."
 
-_KEEPSTEP = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_KEEPSTEP = os.path.dirname(keepstep.__file__) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 _STDLIB = os.path.dirname(os.__file__) + os.sep
 
@@ -59,7 +61,7 @@ def is_internal(error: BaseException) -> bool:
 
 def _loads_data(frame: FrameType) -> bool:
     """An error in a DataLoader worker is raised again without the dataset's frames."""
-    return _module(frame).startswith(_DATA_LOADING_MODULES)
+    return _module(frame).startswith(_DATA_LOADING_PACKAGE)
 
 
 def _module(frame: FrameType) -> str:

@@ -19,8 +19,9 @@ from keepstep.core.actions import Announce, KillWorker
 from keepstep.core.events import WorkerExited, WorkerParked, WorkerSuspected
 from keepstep.core.types import Course, Generation, Lineage, Verdict, Vote
 from keepstep.errors import WireError
-from keepstep.wire.codec import MESSAGE_TYPES, decode, encode
+from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import Fetched, Hello, StoreReply, Welcome
+from keepstep.wire.registry import MESSAGE_TYPES
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)), max_size=12)
 INTS = st.integers(-(2**63), 2**63)

@@ -30,9 +30,10 @@ from keepstep.transfer import StateServer
 from keepstep.transfer import server as transfer_server
 from keepstep.transfer.protocol import REQUEST, answer
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
-from keepstep.wire.codec import MESSAGE_TYPES, decode, encode
+from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import frame
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
+from keepstep.wire.registry import MESSAGE_TYPES, TAGS
 from tests.unit.transfer.copies import KEY, make_state, manifest_of, serving
 
 EXAMPLES = int(os.environ.get("KEEPSTEP_FUZZ", "10000"))
@@ -74,7 +75,7 @@ def judged(data: bytes) -> None:
     except WireError as error:
         complaint = str(error)
     else:
-        assert type(message).__name__ in MESSAGE_TYPES
+        assert type(message) in TAGS
         assert decode(encode(message)) == message or message != message  # a NaN differs from itself
         return
     assert complaint and "\n" not in complaint and len(complaint) < 2000

@@ -10,8 +10,8 @@ import enum
 import typing
 from pathlib import Path
 
-from keepstep.wire.codec import MESSAGE_TYPES
 from keepstep.wire.messages import PROTOCOL_VERSION
+from keepstep.wire.registry import MESSAGE_TYPES
 
 SNAPSHOT = Path(__file__).with_name("schema.txt")
 

@@ -9,7 +9,7 @@ import pytest
 import keepstep
 from keepstep.trainer.runtime.error_origin import is_internal, script_location
 
-IMPORTS = "import json, torch; from keepstep.trainer import checks, devices, plain\n"
+IMPORTS = "import json, torch; from keepstep.trainer import passthrough as plain; from keepstep.trainer.runtime import checks, devices\n"
 
 
 def raised_by(line: str, path: str = "/project/train.py") -> Exception:

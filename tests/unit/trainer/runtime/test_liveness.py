@@ -18,7 +18,7 @@ from keepstep.agent.watchdog.liveness import deadly_signal
 MUCH = 1 << 30
 HEAVY = f"""
 import sys, time
-from keepstep.trainer import pulse
+from keepstep.trainer.runtime import liveness as pulse
 pulse.Pulse(sys.argv[1], b"hello")
 memory = bytearray({MUCH})
 memory[::4096] = bytes(len(memory[::4096]))  # the kernel gives each page when it is written to
@@ -57,7 +57,10 @@ def test_two_connections_end_at_once_and_one_of_them_before_its_memory_is_free(t
 
 
 def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(tmp_path: Path) -> None:
-    path, code = tmp_path / "agent", "import sys, time; from keepstep.trainer import pulse; "
+    path, code = (
+        tmp_path / "agent",
+        "import sys, time; from keepstep.trainer.runtime import liveness as pulse; ",
+    )
     code += "pulse.RETRY_S = 0.01; pulse.Pulse(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
     with subprocess.Popen([sys.executable, "-c", code, str(path)], stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None and worker.stdout.readline() == b"\n"
@@ -74,7 +77,10 @@ def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(
 
 
 def test_an_agent_that_is_back_is_not_kept_waiting_for_the_next_attempt(tmp_path: Path) -> None:
-    path, code = tmp_path / "agent", "import sys; from keepstep.trainer import pulse; pulse.RETRY_S = 600.0; "
+    path, code = (
+        tmp_path / "agent",
+        "import sys; from keepstep.trainer.runtime import liveness as pulse; pulse.RETRY_S = 600.0; ",
+    )
     code += "held = pulse.Pulse(sys.argv[1], b'hello')\nfor _ in sys.stdin: held.agent_is_back()"
     command = [sys.executable, "-c", code, str(path)]
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
