@@ -20,6 +20,7 @@ from typer.main import get_command as build_command
 
 from keepstep import __version__
 from keepstep.errors import InvariantError, KeepstepError, UsageError
+from keepstep.exit_codes import EXIT_FAILED, EXIT_INTERNAL, EXIT_INTERRUPTED, EXIT_USAGE
 
 COMMANDS = (
     "run",
@@ -43,11 +44,6 @@ COMMANDS = (
     "guarantee",
     "demo",
 )
-
-EXIT_FAILED = 1
-EXIT_USAGE = 2
-EXIT_BROKEN = 70  # sysexits.h: an internal software error
-EXIT_INTERRUPTED = 130
 
 
 _STYLE: Any = {"add_completion": False, "rich_markup_mode": None, "pretty_exceptions_enable": False}
@@ -118,7 +114,7 @@ def run(arguments: Sequence[str]) -> int:
     except UsageError as error:
         return _fail(str(error), EXIT_USAGE)
     except InvariantError as error:
-        return _fail(f"this is a bug of Keepstep, please report it: {error}", EXIT_BROKEN)
+        return _fail(f"this is a bug of Keepstep, please report it: {error}", EXIT_INTERNAL)
     except KeepstepError as error:
         return _fail(str(error), EXIT_FAILED)
     except (KeyboardInterrupt, typer.Abort):

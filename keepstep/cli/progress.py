@@ -9,10 +9,9 @@ from typing import Any
 import typer
 
 from keepstep.client.job import Job, NoAnswer, status_of
+from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
 POLL_S = 0.1
-EXIT_NOT_MOVED = 1
-EXIT_STILL_MOVING = 75  # EX_TEMPFAIL
 _WORDS = {
     "asked": "waits for {waits}",
     "lending": "worker {target} is the target",
@@ -45,7 +44,7 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
             status = status_of(job)
         except NoAnswer as error:
             typer.echo(f"keepstep: {error}: how the move ends is not known here", err=True)
-            return EXIT_STILL_MOVING
+            return EXIT_TEMPFAIL
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
             text = _WORDS[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
@@ -57,7 +56,7 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
             return _conclude(status, before, time.monotonic() - began_s)
         if time.monotonic() - began_s > limit_s:
             typer.echo(f"not over after {limit_s:.0f} s: see `keepstep status{asked}`", err=True)
-            return EXIT_STILL_MOVING
+            return EXIT_TEMPFAIL
         time.sleep(POLL_S)
 
 
@@ -71,4 +70,4 @@ def _conclude(status: dict[str, Any], before: Mapping[int, int | None], spent_s:
             typer.echo(f"{spent_s:7.2f} s  rank {rank}: played by {where}")
     for rank in stayed:
         typer.echo(f"rank {rank} was not moved: `keepstep logs` and the console of the job say why", err=True)
-    return EXIT_NOT_MOVED if stayed else 0
+    return EXIT_FAILED if stayed else 0

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.core.actions import EndJob
+from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.wire.messages import Stop
 
 FAREWELL_TIMEOUT_S = 15.0
@@ -15,7 +16,7 @@ HARD_FAREWELL_TIMEOUT_S = 3.0
 SILENT_S = 5.0  # an agent that has not been heard for so long is not waited for: its network may be cut
 LOOK_INTERVAL_S = 0.5
 RETURN_S = 4.0  # longer than an agent rests between two looks for a controller that was away
-BROKEN = EndJob(exit_code=70, reason="internal error")  # sysexits.h: an internal software error
+BROKEN = EndJob(exit_code=EXIT_INTERNAL, reason="internal error")
 
 
 def last_words(outlived: bool) -> str:

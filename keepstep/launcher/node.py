@@ -22,12 +22,12 @@ from keepstep.config.options import NodeOptions
 from keepstep.config.settings import STOP_SIGNALS
 from keepstep.core.replicas.formatting import counted
 from keepstep.errors import ProtectionError
+from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.controller_host import ControllerHost, moved_to
 from keepstep.launcher.health_sources import watch_of
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
-EXIT_ABANDONED = 75  # EX_TEMPFAIL: nothing is wrong here, the job's controller is gone or never came
 RETRY_S = 0.5
 SAY_AGAIN_S = 30.0
 
@@ -115,7 +115,7 @@ class _Node:
         except ProtectionError as error:
             if self._signal is None:
                 say(f"{name} leaves: {error}", "error")
-                return EXIT_ABANDONED if self._agent.joined else 1
+                return EXIT_TEMPFAIL if self._agent.joined else 1
         finally:
             await host.end(over=self._agent.ended is not None)
         ended = self._agent.ended

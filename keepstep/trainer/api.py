@@ -17,6 +17,7 @@ from keepstep.core.events import WorkerParked
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
+from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer import passthrough
 from keepstep.trainer.cuda import nccl
 from keepstep.trainer.data.factory import cursor_for
@@ -38,7 +39,7 @@ from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
 from keepstep.trainer.runtime.error_origin import caller_location
 from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.shutdown import EXIT_UNWOUND, Ends, decides_on_rubbish
+from keepstep.trainer.runtime.shutdown import Ends, decides_on_rubbish
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
 from keepstep.trainer.torch_compat import NCCL, supports_hot_spares, unavailable
@@ -376,7 +377,7 @@ class Run:
         assert session is not None
         assert self._loop is not None
         if not session.closed_gates and decides_on_rubbish(session):
-            session.leave("the script left its loop over a step that is void", status=EXIT_UNWOUND)
+            session.leave("the script left its loop over a step that is void", status=EXIT_PEER_LOST)
         while not session.closed_gates:
             self._loop.pass_empty_gate()
         session.set_past_barriers(True)

@@ -20,6 +20,7 @@ from keepstep.core.actions import Announce, Release
 from keepstep.core.events import SelfCheckFailed, WorkerParked
 from keepstep.core.types import Generation
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer import passthrough
 from keepstep.trainer.distributed.gloo import await_rest
 from keepstep.trainer.distributed.store import AgentStore
@@ -34,8 +35,6 @@ from keepstep.wire.tls import TlsFiles
 
 REASON = "a piece of PyTorch is missing"  # set by whoever found out
 CHECK = "torch"
-EXIT_FENCED = 73
-EXIT_ORPHANED = 74
 
 
 class Run:

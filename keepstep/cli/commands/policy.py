@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from keepstep.exit_codes import EXIT_USAGE
+
 if TYPE_CHECKING:
     from keepstep.core.events import SignalSeen
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
-EXIT_FAULTY = 2
 _File = Annotated[str | None, typer.Option("--policy", metavar="FILE", help="A policy file [the built-in policy].", show_default=False)]  # fmt: skip
 
 
@@ -41,7 +42,7 @@ def check(file: Annotated[str, typer.Argument(metavar="FILE", help="A policy fil
     for fault in faults:
         typer.echo(f"{file}:{fault.line}: {fault.text}", err=True)
     if policy is None:
-        raise typer.Exit(EXIT_FAULTY)
+        raise typer.Exit(EXIT_USAGE)
     lines = lines_of_rules(text)
     for name, why in idle_rules(policy):
         if name in lines:

@@ -20,6 +20,7 @@ import typer
 from typer.core import TyperCommand
 
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
 
 FAULTS = ("kill", "stop")
 
@@ -80,7 +81,7 @@ def prove(
     from keepstep.config.options import check_script
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
-    from keepstep.tools.prove.runs import EXIT_IDENTICAL, EXIT_NO_ANSWER, NoProof, Request, carry_out, verdict
+    from keepstep.tools.prove.runs import NoProof, Request, carry_out, verdict
     from keepstep.tools.prove.view import ProveView
 
     for name, instead in REFUSED.items():
@@ -108,7 +109,7 @@ def prove(
             folder.keep = True
             typer.echo(f"keepstep: nothing is proven: {error}", err=True)
             _say_where(folder)
-            raise typer.Exit(EXIT_NO_ANSWER) from None
+            raise typer.Exit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL
         if as_json:
             typer.echo(json.dumps(proof.as_json(), indent=2))

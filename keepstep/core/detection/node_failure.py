@@ -15,9 +15,10 @@ from itertools import islice
 from keepstep.core.actions import DropAgent, Probe
 from keepstep.core.detection.agents import node_lost, slots_are_back
 from keepstep.core.events import AgentDisconnected, AgentDoubted, AgentHeard, AgentSilent, ProbeAnswered
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE, observe_node
+from keepstep.core.job.observe_mode import observe_node
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED, Inquiry, Link, NodeFacts, domain_of, shared_levels
+from keepstep.exit_codes import EXIT_PEER_LOST
 
 ASKED_AT_MOST = 3
 ASKED_AMONG = 64
@@ -231,7 +232,7 @@ def _unexplained_s(state: JobState) -> float | None:
     """Since when members complain of broken connections though no death is known; None: nobody does."""
     gone = state.gone()
     if state.config.observe:  # whoever ended because its collectives failed is one more complaint
-        gone = [number for number in gone if state.members.workers[number].status != UNWOUND_EXIT_CODE]
+        gone = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
     if gone:
         return None  # a death that is known explains it just as well
     if state.complaint is not None:

@@ -12,8 +12,8 @@ from keepstep.core.process_status import exit_code_of, say_status
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker
+from keepstep.exit_codes import EXIT_USAGE
 
-USAGE_EXIT_CODE = 2
 NOTICE_S = 10.0
 NOTICE = (
     "no rank has called keepstep.init(): until one does, the job runs unprotected, as under torchrun, "
@@ -70,7 +70,7 @@ def supervise(state: JobState, now_s: float) -> bool:
         for worker in ended:
             if worker.status == 0:
                 reason = f"{_name(state, worker)} ended without calling keepstep.init(), which others call"
-                state.end(USAGE_EXIT_CODE, reason, now_s, by="usage")
+                state.end(EXIT_USAGE, reason, now_s, by="usage")
         return state.over is None
     unprotected = runs_unprotected(state)
     if launch.notice_at_s is not None and (now_s >= launch.notice_at_s or launch.exited_without_init):

@@ -86,7 +86,7 @@ from keepstep.core.process_status import say_status
 from keepstep.core.recovery.backups import keeper_missed, keeper_regained
 from keepstep.core.recovery.protection import fingerprint_taken, self_check_failed, self_check_passed
 from keepstep.core.recovery.rules import next_deadline_s, pursue
-from keepstep.core.recovery.worker_loss import USAGE_EXIT_CODE, is_waited_for, member_lost, process_lost
+from keepstep.core.recovery.worker_loss import is_waited_for, member_lost, process_lost
 from keepstep.core.replicas.divergence import handle_replica_event
 from keepstep.core.replicas.rules import replicas, state_described
 from keepstep.core.scheduling.backfill import fill_ended
@@ -101,6 +101,7 @@ from keepstep.core.scheduling.spare_checks import (
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import Ending, JobState
 from keepstep.core.state.membership import Standing, Worker
+from keepstep.exit_codes import EXIT_USAGE
 
 __all__ = ["JobConfig", "JobMachine"]
 
@@ -373,9 +374,7 @@ class JobMachine:
         if state.stopping is not None:
             state.stopping.until_s = until_s
         elif event.refusal:
-            state.stopping = Ending(
-                exit_code=USAGE_EXIT_CODE, reason=event.refusal, until_s=until_s, by="usage"
-            )
+            state.stopping = Ending(exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage")
         else:
             code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
             state.stopping = Ending(exit_code=code, reason=reason, until_s=until_s, by="stop")

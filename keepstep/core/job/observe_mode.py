@@ -17,8 +17,7 @@ from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.nodes import NodeFacts
-
-UNWOUND_EXIT_CODE = 78  # a worker ended because its collectives failed: a consequence, not a cause
+from keepstep.exit_codes import EXIT_PEER_LOST
 
 
 def observe(state: JobState, now_s: float, *, held: bool) -> None:
@@ -27,7 +26,7 @@ def observe(state: JobState, now_s: float, *, held: bool) -> None:
     `held`: a node may be lost that explains the complaint; its case comes first.
     """
     gone = [number for number in state.gone() if state.members.workers[number].status != 0]
-    causes = [number for number in gone if state.members.workers[number].status != UNWOUND_EXIT_CODE]
+    causes = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
     if causes:
         if state.gather_until_s is not None and now_s < state.gather_until_s:
             return

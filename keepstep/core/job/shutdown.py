@@ -13,10 +13,11 @@ from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRefused, Worker
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import learn_published
 from keepstep.core.process_status import exit_code_of, say_status
-from keepstep.core.recovery.worker_loss import USAGE_EXIT_CODE, member_lost
+from keepstep.core.recovery.worker_loss import member_lost
 from keepstep.core.scheduling.spare_checks import rehearsal_failed
 from keepstep.core.state.job_state import Ending, JobState
 from keepstep.core.state.membership import Standing, Worker
+from keepstep.exit_codes import EXIT_USAGE
 
 LEFT_THE_LOOP = "DONE"  # the page's name for it
 CURE = " (work handed to run.finish() is protected: a replacement does it)"
@@ -99,7 +100,7 @@ def pursue_finish(state: JobState, now_s: float) -> None:
         if now_s < state.status_until_s:
             return
     if state.final_step and (mismatch := diagnose_truncation(players, state.final_step)):
-        state.end(USAGE_EXIT_CODE, mismatch, now_s, by="usage")
+        state.end(EXIT_USAGE, mismatch, now_s, by="usage")
         return
     ends = [_end_of(state, rank) for rank in range(len(players))]
     failed = [end for end in ends if end.exit_code]
@@ -186,7 +187,7 @@ def usage_refused(state: JobState, event: UsageRefused, now_s: float) -> None:
     if worker is None or state.ending or state.stopping:
         return
     if state.is_member(event.worker) or not state.generations or state.restarting:
-        state.end(USAGE_EXIT_CODE, event.message, now_s, by="usage")
+        state.end(EXIT_USAGE, event.message, now_s, by="usage")
     elif worker.useful:
         state.say(f"{state.name(event.worker)}: {event.message}", "warning")
         if worker.standing is Standing.STARTING:

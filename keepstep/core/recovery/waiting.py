@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from keepstep.core.state.job_state import JobState, Waiting
+from keepstep.exit_codes import EXIT_TEMPFAIL
 
 LEAST_PAUSE_S = 1.0
 _NO_DIGITS = str.maketrans("", "", "0123456789")
-NO_SPARE_EXIT_CODE = 75  # EX_TEMPFAIL: nothing is wrong with the script, try again with more machines
 
 
 def wait_for(
@@ -41,9 +41,7 @@ def wait_for(
             waiting.said_s = now_s
     waited_s = now_s - waiting.since_s
     if waiting.until_s is not None and now_s >= waiting.until_s:
-        state.end(
-            NO_SPARE_EXIT_CODE, f"waited {waited_s:.0f} s for {what}: nothing is left to go on with", now_s
-        )
+        state.end(EXIT_TEMPFAIL, f"waited {waited_s:.0f} s for {what}: nothing is left to go on with", now_s)
     elif now_s >= waiting.next_say_s:
         state.say(f"still waiting for {what}, for {waited_s:.0f} s now{limit}", "warning")
         waiting.said_s, waiting.next_say_s = now_s, now_s + config.waiting_say_s

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.events import WorkerSuspected
-from keepstep.core.job.first_start import USAGE_EXIT_CODE as USAGE_EXIT_CODE
 from keepstep.core.job.first_start import before_init, runs_unprotected
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE, victim_of
+from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
@@ -21,8 +20,8 @@ from keepstep.core.scheduling.spare_checks import (
     rehearsal_failed,
 )
 from keepstep.core.state.job_state import Complaint, Ending, JobState
-from keepstep.core.state.launch import RANK_READ_EXIT_CODE
 from keepstep.core.state.membership import Standing, Worker
+from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_USAGE
 
 
 def process_lost(
@@ -49,7 +48,7 @@ def process_lost(
     elif state.is_member(worker.number):
         if refusal is not None and status is not None and status >= 0:
             _ended_itself(state, worker, status, refusal, now_s)
-        elif status == UNWOUND_EXIT_CODE and state.config.observe:
+        elif status == EXIT_PEER_LOST and state.config.observe:
             _unwound(state, worker, now_s)
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
@@ -67,7 +66,7 @@ def _ended_itself(state: JobState, worker: Worker, status: int, refusal: str, no
         until_s = now_s + state.config.exit_wait_s
         state.ending = Ending(exit_code=status, reason=reason, until_s=until_s, by="script")
     elif refusal:
-        state.end(USAGE_EXIT_CODE, refusal, now_s, by="usage")
+        state.end(EXIT_USAGE, refusal, now_s, by="usage")
     else:
         state.say(f"{name} ended by itself with status 0", "warning")
         if state.complaint is not None:
@@ -99,7 +98,7 @@ def _spare_lost(
         state.say(f"spare {who} failed its check and has ended: see {log}", "warning")
         refill_later(state, now_s)
         return
-    if before is Standing.PARKED and status == RANK_READ_EXIT_CODE:
+    if before is Standing.PARKED and status == EXIT_RANK_READ:
         rank_was_read(state)
         refill_later(state, now_s)
         return
@@ -115,7 +114,7 @@ def _spare_lost(
             reason = (
                 f"{who} ended without calling keepstep.init(): call it in place of dist.init_process_group"
             )
-            state.end(USAGE_EXIT_CODE, reason, now_s, by="usage")
+            state.end(EXIT_USAGE, reason, now_s, by="usage")
         elif first and status is not None and status > 0:
             state.end(
                 code,

@@ -15,8 +15,8 @@ from keepstep.core.replicas.formatting import size
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Standing, Worker
 from keepstep.core.state.spares import SpareMark
+from keepstep.exit_codes import EXIT_CHECK_FAILED
 
-UNFIT_EXIT_CODE = 80  # its check failed, and nobody ended it: the controller that was told is gone
 FAILURES_UNTIL_QUARANTINE = 2
 MEASUREMENTS_UNTIL_FAILURE = 2
 
@@ -36,7 +36,7 @@ def spare_checked(state: JobState, event: SpareChecked, now_s: float) -> None:
 
 def ended_unfit(worker: Worker) -> bool:
     """Whether it ended because its check had failed, and not by the script, which may exit with any code."""
-    return worker.status == UNFIT_EXIT_CODE and worker.phase == "PARKED"
+    return worker.status == EXIT_CHECK_FAILED and worker.phase == "PARKED"
 
 
 def ended_rehearsing(worker: Worker) -> bool:

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 
 # Readiness of a spare that waits for a rank before `keepstep.init()`, where its script reads a rank variable.
 BEFORE_INIT = "before_init"
-# A hot spare exits with this status instead of giving its script a provisional rank variable.
-RANK_READ_EXIT_CODE = 83
 
 
 @dataclass(slots=True, kw_only=True)

@@ -16,17 +16,12 @@ from typing import Any
 from keepstep.client.step_reports import recomputation
 from keepstep.core.faults import Fault
 from keepstep.errors import KeepstepError
+from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import Death, Difference, first_difference, same_state, usual_cause
 from keepstep.tools.prove.faults import Strike, beyond_the_end, deaths, strikes
 from keepstep.tools.prove.record import RunRecord, read_suspects
 from keepstep.tools.prove.view import ProveView
-
-EXIT_IDENTICAL = 0
-EXIT_DIFFERENT = 1
-EXIT_NONDETERMINISTIC = 3
-EXIT_NEVER_STRUCK = 4
-EXIT_NO_ANSWER = 5
 
 NO_LIMIT_S = 30 * 86_400.0
 # A hang must end some time: after this, and so many times what an undisturbed run took.
@@ -81,7 +76,7 @@ class Proof:
             return EXIT_NONDETERMINISTIC
         if self.first_difference is not None or self.lost_progress:
             return EXIT_DIFFERENT
-        return EXIT_IDENTICAL if self.identical else EXIT_NEVER_STRUCK
+        return EXIT_IDENTICAL if self.identical else EXIT_FAULT_NOT_INJECTED
 
     def as_json(self) -> dict[str, Any]:
         difference = self.first_difference

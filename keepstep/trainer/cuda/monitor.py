@@ -19,9 +19,9 @@ import torch
 
 from keepstep.core.detection.hangs import VitalsConfig
 from keepstep.errors import ProtectionError
+from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer.cuda.nccl import SETUP_TIMEOUT, NcclFabric
 from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.runtime.shutdown import EXIT_UNWOUND
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.wire.shared_memory import Phase
 
@@ -70,7 +70,7 @@ class Monitor:
             session.groups.poison(reason)
             if session.groups.observing and not fabric.aborting.wait(IDLE_S):
                 # No recovery will free a script that is blocked on the device.
-                session.leave(f"a collective failed ({reason})", status=EXIT_UNWOUND)
+                session.leave(f"a collective failed ({reason})", status=EXIT_PEER_LOST)
             fabric.aborting.wait()
         self._abort()
 
@@ -78,7 +78,7 @@ class Monitor:
         session, fabric = self._session, self._fabric
         limit_s = timeout_s(session, "abort")
         if not fabric.abort(limit_s, float(os.environ[SETUP_TIMEOUT])):
-            session.leave(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_UNWOUND)
+            session.leave(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
         if not fabric.drain(limit_s):
             text = f"a kernel is stuck: {fabric.device} is still busy {limit_s:g} s after NCCL was aborted"
             fabric.on_device_error(RuntimeError(text))

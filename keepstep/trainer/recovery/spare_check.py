@@ -18,7 +18,7 @@ import torch
 
 from keepstep.core.events import SpareChecked
 from keepstep.core.faults import CheckFault
-from keepstep.core.scheduling.spare_checks import UNFIT_EXIT_CODE
+from keepstep.exit_codes import EXIT_CHECK_FAILED
 
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
@@ -29,7 +29,6 @@ KNOWN_SUM = 110_938
 REPETITIONS = 3
 FIRST_DEADLINE_S = 60.0
 UNFIT_WAIT_S = 60.0
-EXIT_UNFIT = UNFIT_EXIT_CODE
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +115,7 @@ class SpareCheck:
             self._tell(Finding(f"its device gave no result in {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S))
         if fit != [True] and not self._session.groups.observing:
             threading.Event().wait(UNFIT_WAIT_S)
-            self._session.leave("its check failed", status=EXIT_UNFIT)
+            self._session.leave("its check failed", status=EXIT_CHECK_FAILED)
 
     def held_bytes(self) -> int:
         """What a hot spare holds."""

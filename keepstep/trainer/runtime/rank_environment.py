@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
-from keepstep.core.state.launch import RANK_READ_EXIT_CODE
+from keepstep.exit_codes import EXIT_RANK_READ
 from keepstep.trainer.runtime import local_rank
 
 if TYPE_CHECKING:
@@ -158,9 +158,7 @@ def _assigned_rank(session: Session) -> int | None:
 
 
 def _exit_as_spare(session: Session, name: str) -> NoReturn:
-    session.leave(
-        f"the script reads {name}, and this spare's rank may still change", status=RANK_READ_EXIT_CODE
-    )
+    session.leave(f"the script reads {name}, and this spare's rank may still change", status=EXIT_RANK_READ)
 
 
 def _ranks_per_node() -> int:

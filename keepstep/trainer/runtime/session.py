@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from keepstep.core.actions import Announce, CheckSpare, Lend, Prepare, Release, SetProtected, StandBy
 from keepstep.core.events import Complained, KeepPerRank
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import (
     ApplyUpdate,
@@ -35,6 +34,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
 from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.barriers import NodeGate
 from keepstep.trainer.distributed.gloo import GlooFabric
@@ -64,9 +64,6 @@ if TYPE_CHECKING:
     from keepstep.trainer.loop.unmanaged import UnmanagedUpdates
     from keepstep.trainer.runtime.shutdown import Ends
 
-EXIT_FENCED = 73
-EXIT_ORPHANED = 74
-EXIT_STRANDED = 76
 STRANDED_TIMEOUT_S = 600.0
 COMPLAINT_REPEAT_S = 5.0
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
@@ -261,7 +258,7 @@ class Session:
                 self.page.published = step
             case CutGroups() | Connect() if self.checks.disabled and self._is_recovering():
                 # The controller started this recovery before it learned that protection is off.
-                self.leave("protection is off: this rank cannot recover", status=UNWOUND_EXIT_CODE)
+                self.leave("protection is off: this rank cannot recover", status=EXIT_PEER_LOST)
             case CutGroups():
                 self.cut(f"generation {self._newest_number()} was announced")
             case Complain(generation=generation, reason=reason):

@@ -12,8 +12,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, TextIO
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRefused, WorkerFinished
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
 from keepstep.errors import REFUSED, ProtectionError, UsageError
+from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.runtime import error_classifier
@@ -26,10 +26,6 @@ from keepstep.wire.signals import STACKS_SIGNAL
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
-EXIT_USAGE = 2
-EXIT_REHEARSAL = 77
-EXIT_UNWOUND = UNWOUND_EXIT_CODE
-EXIT_HARDWARE = 79
 
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
 INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
@@ -110,16 +106,16 @@ class Ends:
         sys.stdout.flush()
         if session.rehearsing or session.rank is None:
             # A spare that fails alone is replaced; the training goes on without it.
-            session.leave("the rehearsal failed", status=EXIT_REHEARSAL)
+            session.leave("the rehearsal failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
-            session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_UNWOUND)
+            session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
         if session.groups.poisoned or session.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
                 else "user code outside a step choked on a poisoned step"
             )
-            session.leave(reason, status=EXIT_UNWOUND)
+            session.leave(reason, status=EXIT_PEER_LOST)
         self._report(error, hardware=hardware, internal=internal)
 
     def device_failed(self, error: Exception) -> NoReturn:
@@ -127,7 +123,7 @@ class Ends:
         session = self._session
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
         if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
-            session.leave(f"{reason} (after a failed collective)", status=EXIT_UNWOUND)
+            session.leave(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
         self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
         session.leave(reason, status=1)
 
@@ -159,7 +155,7 @@ class Ends:
         """The script ends before its loop has: by `sys.exit`, or by its last line. Python tells nobody with which status."""
         session = self._session
         if decides_on_rubbish(session):
-            session.leave("the script ended itself over a step that is void", status=EXIT_UNWOUND)
+            session.leave("the script ended itself over a step that is void", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
             session.say(NO_LOOP)
         session.link.deliver(

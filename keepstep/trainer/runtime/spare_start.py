@@ -19,6 +19,7 @@ from keepstep.core.actions import Announce, Prepare, Release
 from keepstep.core.events import WorkerParked
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer import forkserver
 from keepstep.trainer.runtime import local_rank
 from keepstep.trainer.runtime.agent_client import HANDSHAKE_TIMEOUT_S, Identity
@@ -27,8 +28,6 @@ from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.shared_memory import Page, Phase
 
-EXIT_FENCED = 73
-EXIT_ORPHANED = 74
 RECONNECT_S = 0.2
 
 

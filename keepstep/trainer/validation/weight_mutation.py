@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer.rank_state.recorder import CHANGED_EARLY, REFUSED_STEPS
-from keepstep.trainer.runtime.shutdown import EXIT_UNWOUND
 from keepstep.trainer.state.tensors import in_memory_order, local_part
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Strays:
     def before_redo(self) -> None:
         """Does not return where the state is spoilt."""
         if (name := self._changed()) is not None:
-            self._session.leave(SPOILT.format(name=name), status=EXIT_UNWOUND)
+            self._session.leave(SPOILT.format(name=name), status=EXIT_PEER_LOST)
 
     def forget(self) -> None:
         """Another state has taken this one's place."""

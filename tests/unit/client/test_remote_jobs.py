@@ -17,7 +17,7 @@ import pytest
 from keepstep.agent.control.failover import MOVED
 from keepstep.cli.job_options import asked_by, find_job
 from keepstep.cli.main import run
-from keepstep.cli.progress import EXIT_STILL_MOVING, follow_moves
+from keepstep.cli.progress import follow_moves
 from keepstep.client.job import JobElsewhere, NoAnswer, ask
 from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.app import build_app
@@ -32,6 +32,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.controller_host import moved_to
 from keepstep.launcher.restart_command import command_again
 from keepstep.ledger.rundir import Address, RunDirectory, newest_run, write_private
@@ -284,7 +285,7 @@ def test_a_move_whose_controller_falls_silent_is_not_called_failed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     job = JobElsewhere(Address(url="http://127.0.0.1:9", token=TOKEN, pid=0, job=""))
-    assert follow_moves(job, {0: 0}, 1.0) == EXIT_STILL_MOVING
+    assert follow_moves(job, {0: 0}, 1.0) == EXIT_TEMPFAIL
     assert "does not answer" in (said := capsys.readouterr().err) and "not known here" in said
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from keepstep.core.actions import EndJob, KillWorker
 from keepstep.core.events import AgentDisconnected, AgentHeard, AgentJoined, AgentSilent, WorkerExited
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
+from keepstep.exit_codes import EXIT_PEER_LOST
 from tests.unit.core.detection.test_node_failure import answer, complain, two_and_a_spare_node
 from tests.unit.core.harness import of
 
@@ -22,7 +22,7 @@ def test_who_only_observes_tells_of_a_spare_node_that_would_be_given_up_once() -
 def test_who_only_observes_tells_of_a_lost_node_what_would_have_been_done() -> None:
     job = two_and_a_spare_node(observe=True)
     job.tell(AgentDisconnected(node="b", reason="reset"))
-    job.tell(WorkerExited(worker=0, status=UNWOUND_EXIT_CODE))  # its collectives failed
+    job.tell(WorkerExited(worker=0, status=EXIT_PEER_LOST))  # its collectives failed
     job.let_time_pass(1.0)
     [incident] = job.persisted("incident_closed")
     assert (incident["cause"], incident["resolution"]) == ("node", "observed")

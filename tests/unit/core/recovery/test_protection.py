@@ -14,7 +14,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.job.observe_mode import UNWOUND_EXIT_CODE
+from keepstep.exit_codes import EXIT_PEER_LOST
 from tests.unit.core.harness import Job, of, started, training
 
 FULL = "its record cannot be kept: [Errno 28] No space left on device"
@@ -92,9 +92,9 @@ def test_a_suspect_is_told_once_for_each_step_and_left_alone() -> None:
 
 def test_survivors_that_end_with_their_collectives_are_a_consequence_of_the_first_death() -> None:
     job = training(observe=True)
-    job.die(0, status=UNWOUND_EXIT_CODE)
+    job.die(0, status=EXIT_PEER_LOST)
     job.die(1)
-    job.die(2, status=UNWOUND_EXIT_CODE)
+    job.die(2, status=EXIT_PEER_LOST)
     job.let_time_pass(1.0)
     [incident] = closed(job)
     assert [victim["worker"] for victim in incident["victims"]] == [1]
@@ -104,7 +104,7 @@ def test_survivors_that_end_with_their_collectives_are_a_consequence_of_the_firs
 def test_collectives_that_fail_though_nobody_died_end_an_observed_job_with_code_1() -> None:
     job = training(observe=True)
     job.tell(Complained(worker=0, generation=0, reason="timed out"))
-    job.die(0, status=UNWOUND_EXIT_CODE)
+    job.die(0, status=EXIT_PEER_LOST)
     job.let_time_pass(1.0)
     [incident] = closed(job)
     assert incident["cause"] == "complaint" and incident["would"]["course"] == "same_map"

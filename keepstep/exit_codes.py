@@ -1,0 +1,27 @@
+"""Exit codes of the commands and of worker processes. Scripts and schedulers depend on these values."""
+
+from __future__ import annotations
+
+# Commands
+EXIT_FAILED = 1
+EXIT_USAGE = 2  # invalid arguments, or a script that uses the API in an unsupported way
+EXIT_INTERNAL = 70  # EX_SOFTWARE: a bug in Keepstep
+EXIT_TEMPFAIL = 75  # EX_TEMPFAIL: no spare or no controller in time, or a migration that is still running
+EXIT_INTERRUPTED = 130
+
+# `keepstep prove`
+EXIT_IDENTICAL = 0
+EXIT_DIFFERENT = 1
+EXIT_NONDETERMINISTIC = 3
+EXIT_FAULT_NOT_INJECTED = 4
+EXIT_INCONCLUSIVE = 5
+
+# Worker processes
+EXIT_FENCED = 73  # another worker runs this rank now
+EXIT_ORPHANED = 74  # the agent is gone
+EXIT_STRANDED = 76  # the worker cannot rejoin the job
+EXIT_WARMUP_FAILED = 77
+EXIT_PEER_LOST = 78  # its collectives failed because of another worker
+EXIT_HARDWARE = 79
+EXIT_CHECK_FAILED = 80  # a spare failed its check, and no controller stopped it
+EXIT_RANK_READ = 83  # a hot spare exits instead of giving its script a provisional rank variable
