@@ -29,7 +29,7 @@ help:
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
 	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
-	@echo "make check   ruff, format, mypy, import arrows"
+	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make soak    $(SOAK_KILLS) random kills (SOAK_KILLS=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) damaged or invented messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; figures as JSON under build/"
@@ -77,6 +77,7 @@ check: venv
 	$(RUN)/ruff format --check .
 	$(RUN)/mypy --strict --follow-imports=silent keepstep/core keepstep/wire
 	$(RUN)/mypy
+	$(RUN)/lint-imports --no-cache
 	$(RUN)/python -m pytest -q tests/test_architecture.py
 
 format: venv
