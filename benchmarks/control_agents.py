@@ -34,10 +34,10 @@ from keepstep.core.events import (
     HealthSeen,
     NodeProgressed,
     ProbeAnswered,
+    RecoveryPlanned,
     Resumed,
-    VerdictReached,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.batching import joined
 from keepstep.core.types import Generation
@@ -186,7 +186,7 @@ class SimulatedAgent:
                     self._pace = message
                 case StartWorker():
                     self.living[message.worker] = message.slot
-                    await self._send(WorkerParked(worker=message.worker, readiness="warm"))
+                    await self._send(WorkerIdle(worker=message.worker, readiness="warm"))
                 case Ask():  # an incident's evidence
                     if message.request:
                         told = evidence(self.node, self.living, self._fleet.places, self._fleet.step)
@@ -195,7 +195,7 @@ class SimulatedAgent:
                     answer = ProbeAnswered(node=message.node, by=self.node, outcome="reached")
                     await self._send(answer)
                 case StandBy():
-                    await self._send(WorkerParked(worker=message.worker, readiness="hot"))
+                    await self._send(WorkerIdle(worker=message.worker, readiness="hot"))
                 case KillWorker():
                     if self.living.pop(message.worker, None) is not None:
                         await self._send(WorkerExited(worker=message.worker, status=-9))
@@ -213,7 +213,7 @@ class SimulatedAgent:
             )
         elif members:
             verdicts = [
-                VerdictReached(
+                RecoveryPlanned(
                     worker=worker,
                     generation=number,
                     target=step,

@@ -6,7 +6,7 @@ import random
 import time
 
 from keepstep.core.actions import Announce, StartWorker
-from keepstep.core.events import AgentJoined, NodeProgressed, NodeResumed, WorkerExited, WorkerParked
+from keepstep.core.events import AgentJoined, NodeProgressed, NodeResumed, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 
 SLOTS, SETUP_STEPS, SEED = 8, 2, 20260901
@@ -27,7 +27,7 @@ def core_decisions(ranks: int, spares: int, decisions: int = 20) -> list[float]:
         )
         orders += [action for action in machine.step(joined, now_s) if isinstance(action, StartWorker)]
     for order in orders:
-        machine.step(WorkerParked(worker=order.worker, readiness="warm"), now_s)
+        machine.step(WorkerIdle(worker=order.worker, readiness="warm"), now_s)
     newest = machine.state.newest
     assert newest is not None
     steps = dict.fromkeys(newest.ranks[:SLOTS], SETUP_STEPS + 1)

@@ -19,7 +19,7 @@ EXIT_INCONCLUSIVE = 5
 # Worker processes
 EXIT_FENCED = 73  # another worker runs this rank now
 EXIT_ORPHANED = 74  # the agent is gone
-EXIT_STRANDED = 76  # the worker cannot rejoin the job
+EXIT_STRANDED = 76  # the job needed a restart that never came
 EXIT_WARMUP_FAILED = 77
 EXIT_PEER_LOST = 78  # its collectives failed because of another worker
 EXIT_HARDWARE = 79

@@ -40,7 +40,7 @@ from keepstep.agent.workers.service import Desk
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
-from keepstep.core.events import Event, UsageRefused, WorkerExited
+from keepstep.core.events import Event, UsageRejected, WorkerExited
 from keepstep.core.process_status import say_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.wire.messages import (
@@ -335,7 +335,7 @@ class Agent:
                 restart_count=action.restart_count,
             )
         except (UsageError, OSError) as error:
-            self._controller.send(UsageRefused(worker=action.worker, message=str(error)))
+            self._controller.send(UsageRejected(worker=action.worker, message=str(error)))
             self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
             return
         self._say(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")

@@ -41,7 +41,7 @@ from keepstep.controller.shutdown import BROKEN, Farewell, last_words
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
-from keepstep.core.events import BorrowEvent, HealthSeen
+from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
 from keepstep.core.policy.rules import Policy
 from keepstep.ledger.incidents import IncidentBook
@@ -65,7 +65,7 @@ class Machine(Protocol):
 
     def away(self) -> frozenset[str]: ...
 
-    def to_give_back(self) -> list[act.GiveBack]: ...
+    def to_give_back(self) -> list[act.ReturnMachine]: ...
 
 
 ACCEPT_S = 20.0  # a slow disk under the ledger
@@ -216,7 +216,7 @@ class Controller:
         """What people ask for, in the ledger on return. The reason, in one line, when it cannot be done."""
         return self._machine.refusal(event) or await self._asked.carried_out(event, self._put)
 
-    def report(self, event: BorrowEvent) -> None:
+    def report(self, event: PreemptionEvent) -> None:
         """What came of an order to a lender of machines."""
         self._put(event)
 
@@ -348,7 +348,7 @@ class Controller:
                 self._send(action.node, action)
             case act.Probe():
                 self._send(action.by, action)
-            case act.StartFill() | act.EndFill():
+            case act.StartBackfill() | act.StopBackfill():
                 self._send(action.node, action)
             case act.DropAgent():
                 if (link := self._links.get(action.node)) is not None:
@@ -356,7 +356,7 @@ class Controller:
             case act.MeasureLink():
                 self._measurements.add(task := asyncio.create_task(self._measure(action)))
                 task.add_done_callback(self._measurements.discard)
-            case act.FindLender() | act.TakeMachine() | act.GiveBack():
+            case act.FindPreemptible() | act.PreemptMachine() | act.ReturnMachine():
                 assert self.lending is not None
                 self.lending.carry_out(action)
             case _ if isinstance(action, (act.StandBy, act.KillWorker, *act.FOR_ONE_WORKER)):
@@ -372,7 +372,7 @@ class Controller:
             case act.Release() | act.SetProtected():
                 for node in self._links:
                     self._send(node, action)
-            case act.Say():
+            case act.Log():
                 self._say(action.text, action.level)
             case act.EndJob():
                 self._end = action

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from keepstep.core.failover.election import FIRST_SEAT, Council, best_deputies
-from keepstep.core.failover.messages import EntriesKept, KeepEntries
+from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply
 from keepstep.core.types import Generation
 from keepstep.errors import KeepstepError, WireError
 from keepstep.ledger.store import Entry, Ledger, LedgerReader, row_of
@@ -292,8 +292,8 @@ class Deputies:
                     return
             after = kept.length if kept.ok or await self._is_ours(kept) else 0
 
-    def _order(self, after: int, before: str, entries: Sequence[Entry]) -> KeepEntries:
-        return KeepEntries(
+    def _order(self, after: int, before: str, entries: Sequence[Entry]) -> AppendEntries:
+        return AppendEntries(
             ledger=self._first,
             term=self.council.term,
             seats=self.council.seats,
@@ -307,7 +307,7 @@ class Deputies:
         """Where the agents of the deputies listen."""
         return {seat: self._nodes[seat].peer for seat in self.council.deputies if seat in self._nodes}
 
-    async def _is_ours(self, kept: EntriesKept) -> bool:
+    async def _is_ours(self, kept: AppendEntriesReply) -> bool:
         if not 0 < kept.length <= self._ledger.tip[0]:
             return False
         return (await self._behind(kept.length))[1] == kept.head
@@ -343,9 +343,9 @@ def take_seats(council: Council, entry: Entry) -> bool:
     return True
 
 
-def _kept(answer: Answer) -> EntriesKept | None:
+def _kept(answer: Answer) -> AppendEntriesReply | None:
     """None when there is no answer that could be one."""
     with contextlib.suppress(WireError):
-        if answer.ok and isinstance(found := decode(answer.data), EntriesKept):
+        if answer.ok and isinstance(found := decode(answer.data), AppendEntriesReply):
             return found
     return None

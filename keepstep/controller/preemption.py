@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from keepstep.core.actions import FindLender, GiveBack, Persist, TakeMachine
-from keepstep.core.events import BorrowEvent
+from keepstep.core.actions import FindPreemptible, Persist, PreemptMachine, ReturnMachine
+from keepstep.core.events import PreemptionEvent
 from keepstep.platforms.slurm.preemption import Slurm
 
-Order = FindLender | TakeMachine | GiveBack
+Order = FindPreemptible | PreemptMachine | ReturnMachine
 
 
 class Lending:
     """What the controller's shell has of a lender. `put(event)` tells the machine."""
 
-    def __init__(self, lender: Slurm, put: Callable[[BorrowEvent], None]) -> None:
+    def __init__(self, lender: Slurm, put: Callable[[PreemptionEvent], None]) -> None:
         self._lender = lender
         self._put = put
         self._orders: set[asyncio.Task[None]] = set()
@@ -30,7 +30,7 @@ class Lending:
 
     async def give_back(
         self,
-        held: Sequence[GiveBack],
+        held: Sequence[ReturnMachine],
         say: Callable[[str, str], None],
         persist: Callable[[list[Persist]], Awaitable[None]],
     ) -> None:

@@ -53,8 +53,8 @@ class CheckSpare:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lend:
-    """Tell a rank's player to let worker `target` copy its state, step by step; it answers with `LendReady`."""
+class ServeMigration:
+    """Tell a rank's player to let worker `target` copy its state, step by step; it answers with `MigrationSourceReady`."""
 
     worker: int
     target: int
@@ -64,7 +64,7 @@ class Lend:
 class Prepare:
     """Tell a parked worker to build as `rank`, in its sandbox, and to copy the state of worker `source`.
 
-    `address`: where that is offered. It answers with `MoveReady`.
+    `address`: where that is offered. It answers with `MigrationTargetReady`.
     """
 
     worker: int
@@ -74,10 +74,10 @@ class Prepare:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StartFill:
+class StartBackfill:
     """Start a fill job's command on a slot, at the lowest priority. `resume`: it ran before, and was evicted.
 
-    `run` counts its starts; the agent answers with `FillEnded`, however it ends.
+    `run` counts its starts; the agent answers with `BackfillEnded`, however it ends.
     """
 
     fill: int
@@ -90,7 +90,7 @@ class StartFill:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndFill:
+class StopBackfill:
     """Have every process of a fill job's run end: SIGTERM, its grace period, SIGKILL of the group."""
 
     fill: int
@@ -99,15 +99,15 @@ class EndFill:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FindLender:
-    """Find a machine that is idle or runs a low-priority job; answered by `LenderFound`."""
+class FindPreemptible:
+    """Find a machine that is idle or runs a low-priority job; answered by `PreemptibleFound`."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TakeMachine:
-    """Send that job back ("": none is there), and start an agent called `node`; answered by `MachineTaken`."""
+class PreemptMachine:
+    """Send that job back ("": none is there), and start an agent called `node`; answered by `MachinePreempted`."""
 
     number: int
     machine: str
@@ -116,7 +116,7 @@ class TakeMachine:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GiveBack:
+class ReturnMachine:
     """End what is left of the agent, and let the job run again; answered by `MachineReturned`."""
 
     number: int
@@ -201,7 +201,7 @@ class KillWorker:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Say:
+class Log:
     """One line for the human at the console and the log. `level`: info, warning, error."""
 
     text: str
@@ -222,13 +222,13 @@ Action = (
     | StandBy
     | CheckSpare
     | KeepPerRank
-    | Lend
+    | ServeMigration
     | Prepare
-    | StartFill
-    | EndFill
-    | FindLender
-    | TakeMachine
-    | GiveBack
+    | StartBackfill
+    | StopBackfill
+    | FindPreemptible
+    | PreemptMachine
+    | ReturnMachine
     | MeasureLink
     | Announce
     | AnnounceTo
@@ -237,10 +237,10 @@ Action = (
     | Release
     | SetProtected
     | KillWorker
-    | Say
+    | Log
     | EndJob
 )
 
 # Its agent only passes these on.
-FOR_ONE_WORKER = (CheckSpare, KeepPerRank, Lend, Prepare)
-FOR_FILL_JOBS = (StartFill, EndFill)
+FOR_ONE_WORKER = (CheckSpare, KeepPerRank, ServeMigration, Prepare)
+FOR_FILL_JOBS = (StartBackfill, StopBackfill)

@@ -27,7 +27,7 @@ from keepstep.core.types import StatePart
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FillAdded:
+class BackfillAdded:
     """Somebody queues a command. `directory`: where it is started; `priority`: higher ones first, and evicted last."""
 
     command: tuple[str, ...]
@@ -37,14 +37,14 @@ class FillAdded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FillRemoved:
+class BackfillRemoved:
     """Somebody takes a fill job back, queued or running."""
 
     fill: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FillEnded:
+class BackfillEnded:
     """No process of a fill job's run is left on its node. `status` as in subprocess; None: nobody knows.
 
     `detail`: why it could not be started. `waited_s`: from the order to leave until nothing was left; 0
@@ -58,7 +58,7 @@ class FillEnded:
     waited_s: float = 0.0
 
 
-FillEvent = FillAdded | FillRemoved | FillEnded
+BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
 
 
 SEVERITIES = ("info", "warn", "critical")
@@ -128,7 +128,7 @@ class HealthSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MoveRequested:
+class MigrationRequested:
     """Somebody wants a rank moved to another worker, live. `to`: its node ("": wherever is best)."""
 
     rank: int
@@ -162,8 +162,8 @@ class LeaveAnnounced:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LendReady:
-    """A source can be copied from at `address`, by worker `target` (answer to `Lend`)."""
+class MigrationSourceReady:
+    """A source can be copied from at `address`, by worker `target` (answer to `ServeMigration`)."""
 
     worker: int
     target: int
@@ -171,7 +171,7 @@ class LendReady:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MoveReady:
+class MigrationTargetReady:
     """A target is built as its rank (answer to `Prepare`). It copied the source's state of some step once.
 
     `fits`: the copy was complete before that step ended; else the state is copied when all have switched. Said again
@@ -185,7 +185,14 @@ class MoveReady:
     fits: bool = True
 
 
-MoveEvent = MoveRequested | DrainRequested | UndrainRequested | LeaveAnnounced | LendReady | MoveReady
+MigrationEvent = (
+    MigrationRequested
+    | DrainRequested
+    | UndrainRequested
+    | LeaveAnnounced
+    | MigrationSourceReady
+    | MigrationTargetReady
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -248,7 +255,7 @@ class ScriptEnded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LenderFound:
+class PreemptibleFound:
     """Which machine would be given, and the job that runs there ("": it is idle). No `machine`: `detail` says why."""
 
     number: int
@@ -258,7 +265,7 @@ class LenderFound:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MachineTaken:
+class MachinePreempted:
     """The job was sent back and an agent started as `agent_job`; or not, and `detail` says why."""
 
     number: int
@@ -275,18 +282,18 @@ class MachineReturned:
     detail: str = ""
 
 
-BorrowEvent = LenderFound | MachineTaken | MachineReturned
+PreemptionEvent = PreemptibleFound | MachinePreempted | MachineReturned
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentDoubted:
+class HeartbeatLate:
     """A connected agent will soon count as silent, unless it speaks: time to ask others about it."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentSilent:
+class HeartbeatMissed:
     """No word from a connected agent for `silent_s` seconds, more than its heartbeats explain."""
 
     node: str
@@ -294,7 +301,7 @@ class AgentSilent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentHeard:
+class HeartbeatResumed:
     """An agent that was silent spoke again, on the same connection."""
 
     node: str
@@ -305,7 +312,7 @@ class AgentJoined:
     """A node's agent connected (again). `workers`: those of its workers that are still alive; `pids`: for people.
 
     `exited`: status of those that ended, as far as the agent remembers; `finished`: those whose page says that they
-    passed the last gate. `WorkerParked` tells again who is parked. `labels`: what placement goes by; `peer`: where
+    passed the last gate. `WorkerIdle` tells again who is parked. `labels`: what placement goes by; `peer`: where
     other nodes reach this agent, text to be passed on. `fills`: run of each fill job whose end it has told or will tell.
     """
 
@@ -338,7 +345,7 @@ class AgentDisconnected:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Knocked:
+class ReachabilityChanged:
     """A node's agent got no answer from another node's machine, or gets one again."""
 
     node: str
@@ -358,7 +365,7 @@ class ProbeAnswered:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerParked:
+class WorkerIdle:
     """A worker waits for a rank. `readiness`: "warm" (in init()) or "hot" (built and rehearsed).
 
     `held_bytes`: what a hot one holds of its device's or host's memory (0: unknown). `pid`: for people.
@@ -426,7 +433,7 @@ class WorkerSuspected:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Complained:
+class FailureReported:
     """A worker saw a collective, a connection or a copy fail in `generation`. `first_evidence_s`: when, by its agent."""
 
     worker: int
@@ -448,7 +455,7 @@ class Progressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeeperMissed:
+class BackupMissed:
     """A worker passed a gate without another node's word that it keeps the record; once per stretch."""
 
     worker: int
@@ -456,7 +463,7 @@ class KeeperMissed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeeperRegained:
+class BackupRegained:
     """The records of a worker are acknowledged by another node again."""
 
     worker: int
@@ -474,7 +481,7 @@ class NodeProgressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VerdictReached:
+class RecoveryPlanned:
     """A member learned the verdict of `generation`.
 
     `course` is the member's own (`Course`). `recomputed`: steps it will compute again; None: one
@@ -515,8 +522,8 @@ class Resumed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeVerdict:
-    """`VerdictReached` of several members on one node that differ in nothing but their times (worker -> seconds)."""
+class NodeRecoveryPlanned:
+    """`RecoveryPlanned` of several members on one node that differ in nothing but their times (worker -> seconds)."""
 
     node: str
     generation: int
@@ -598,7 +605,7 @@ class ScriptFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UsageRefused:
+class UsageRejected:
     """The library refused what the script does (KeepstepUsageError): the script's fault, one line."""
 
     worker: int
@@ -643,23 +650,23 @@ Event = (
     AgentJoined
     | AgentLost
     | AgentDisconnected
-    | AgentDoubted
-    | AgentSilent
-    | AgentHeard
-    | Knocked
+    | HeartbeatLate
+    | HeartbeatMissed
+    | HeartbeatResumed
+    | ReachabilityChanged
     | ProbeAnswered
-    | WorkerParked
+    | WorkerIdle
     | SpareChecked
     | LinkMeasured
     | WorkerExited
     | WorkerSuspected
-    | Complained
+    | FailureReported
     | Progressed
     | NodeProgressed
-    | KeeperMissed
-    | KeeperRegained
-    | VerdictReached
-    | NodeVerdict
+    | BackupMissed
+    | BackupRegained
+    | RecoveryPlanned
+    | NodeRecoveryPlanned
     | StateReceived
     | Resumed
     | NodeResumed
@@ -670,11 +677,11 @@ Event = (
     | SelfCheckPassed
     | ScriptFailed
     | ScriptEnded
-    | UsageRefused
+    | UsageRejected
     | WorkerFinished
-    | MoveEvent
-    | FillEvent
-    | BorrowEvent
+    | MigrationEvent
+    | BackfillEvent
+    | PreemptionEvent
     | SignalSeen
     | PersistFailed
     | StopRequested

@@ -120,7 +120,7 @@ class Course(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class RecoveryPlan:
     """The same at every member: `target` committed steps, then training resumes.
 
     `target` is None exactly when every course is ROLLBACK; `checkpoint` then says to what

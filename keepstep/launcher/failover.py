@@ -22,7 +22,7 @@ from keepstep.controller import resume
 from keepstep.controller.api.server import bind
 from keepstep.controller.failover import Succession, take_seats
 from keepstep.core.failover.election import Council
-from keepstep.core.failover.messages import ControllerMoved, WhoLeads
+from keepstep.core.failover.messages import ControllerMoved, LeaderQuery
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import NotForYou, RunDirectory
 from keepstep.ledger.store import Entry, restore
@@ -206,7 +206,7 @@ async def tell_nodes(peers: Sequence[str], news: ControllerMoved, trust: Trust) 
 
 async def find_successor(peers: Sequence[str], job: str, term: int, trust: Trust) -> ControllerMoved | None:
     """The controller that has taken our place, if one of our deputies knows of it."""
-    answers = await asyncio.gather(*(_call(peer, WhoLeads(job=job), trust) for peer in peers))
+    answers = await asyncio.gather(*(_call(peer, LeaderQuery(job=job), trust) for peer in peers))
     known = [one for one in answers if isinstance(one, ControllerMoved) and one.url and one.term > term]
     return max(known, key=lambda one: one.term, default=None)
 

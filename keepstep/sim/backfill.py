@@ -9,8 +9,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from keepstep.core.actions import EndFill, StartFill
-from keepstep.core.events import FillAdded, FillEnded
+from keepstep.core.actions import StartBackfill, StopBackfill
+from keepstep.core.events import BackfillAdded, BackfillEnded
 from keepstep.core.types import Generation
 from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Violation
@@ -35,13 +35,13 @@ class Fills:
         """Somebody adds some, at moments of the first second or later."""
         if self._rng.random() < 0.5 and not self._cluster.story.cues:
             for number in range(self._rng.randint(1, MOST)):
-                event = FillAdded(
+                event = BackfillAdded(
                     command=("job", str(number)), directory="", priority=self._rng.randint(-1, 1)
                 )
                 after_s = self._rng.random() * self._rng.choice((1.0, 5.0))
                 self._cluster.agenda.after(after_s, partial(self._add, event))
 
-    def _add(self, event: FillAdded) -> None:
+    def _add(self, event: BackfillAdded) -> None:
         if self._cluster.controller is not None:  # else whoever asks is told that nobody answers
             self._cluster.hear(event)
 
@@ -49,10 +49,10 @@ class Fills:
         """What a node's agent says when it connects."""
         return {fill: run for (at, _), (fill, run) in self._runs.items() if at == node}
 
-    def carry_out(self, action: StartFill | EndFill) -> None:
+    def carry_out(self, action: StartBackfill | StopBackfill) -> None:
         """At the agent, as soon as it hears of it."""
         cluster = self._cluster
-        if isinstance(action, StartFill):
+        if isinstance(action, StartBackfill):
             here = action.node, action.slot
             if here in self._runs:
                 raise Violation(f"fill job {action.fill} starts on {here}, where {self._runs[here]} runs")
@@ -67,15 +67,15 @@ class Fills:
         if place is not None:
             cluster.agenda.after(self._rng.random(), partial(self._end, place, *run, -15))
             return
-        self._tell(action.node, FillEnded(fill=action.fill, run=action.run, status=None))
+        self._tell(action.node, BackfillEnded(fill=action.fill, run=action.run, status=None))
 
     def _end(self, place: tuple[str, int], fill: int, run: int, status: int) -> None:
         if self._runs.get(place) == (fill, run):
             del self._runs[place]
             self._cluster.tell(f"fill job {fill} has left {place}")
-            self._tell(place[0], FillEnded(fill=fill, run=run, status=status))
+            self._tell(place[0], BackfillEnded(fill=fill, run=run, status=status))
 
-    def _tell(self, node: str, event: FillEnded) -> None:
+    def _tell(self, node: str, event: BackfillEnded) -> None:
         cluster = self._cluster
         if cluster.reach.away(node):
             cluster.reach.hold(node, lambda: cluster.hear(event))

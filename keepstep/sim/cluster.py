@@ -15,25 +15,25 @@ from keepstep.core.actions import (
     Action,
     Announce,
     AnnounceTo,
-    EndFill,
     EndJob,
     KillWorker,
-    Lend,
+    Log,
     Persist,
     Prepare,
     Probe,
     Release,
-    Say,
+    ServeMigration,
     StandBy,
-    StartFill,
+    StartBackfill,
     StartWorker,
+    StopBackfill,
 )
 from keepstep.core.events import (
     AgentDisconnected,
-    AgentDoubted,
     AgentJoined,
-    AgentSilent,
     Event,
+    HeartbeatLate,
+    HeartbeatMissed,
     ProbeAnswered,
     Resumed,
     Ticked,
@@ -208,7 +208,7 @@ class Cluster:
         if self.controller is None:
             # What agents say waits for the next controller; what its own shell sees does not.
             if not isinstance(
-                event, (AgentJoined, AgentDisconnected, AgentDoubted, AgentSilent, ProbeAnswered)
+                event, (AgentJoined, AgentDisconnected, HeartbeatLate, HeartbeatMissed, ProbeAnswered)
             ):
                 self.outbox.append(lambda: self.hear(event))
             return
@@ -268,9 +268,9 @@ class Cluster:
                 case StartWorker():
                     if action.node in self.channels:  # else its node is lost, as will be heard
                         self._to_node(action.node, partial(self._start, action))
-                case StartFill() | EndFill():
+                case StartBackfill() | StopBackfill():
                     self._to_node(action.node, partial(self.fills.carry_out, action))
-                case Lend() | Prepare():
+                case ServeMigration() | Prepare():
                     self._to_worker(action.worker, partial(take_order, action))
                 case StandBy():
                     self._to_worker(action.worker, lambda w: w.stand_by())
@@ -279,7 +279,7 @@ class Cluster:
                         self._to_worker(number, lambda w: w.release())
                 case KillWorker():
                     self._to_process(action.worker)
-                case Say():
+                case Log():
                     self.tell(f"controller: {action.text}")
                 case EndJob():
                     self.tell(f"the job ends with code {action.exit_code}: {action.reason}")

@@ -15,26 +15,26 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from keepstep.core.actions import Action, Announce, EndJob, KillWorker, Persist, Say, StandBy, StartWorker
+from keepstep.core.actions import Action, Announce, EndJob, KillWorker, Log, Persist, StandBy, StartWorker
 from keepstep.core.events import (
     AgentJoined,
     AgentLost,
-    Complained,
     Event,
+    FailureReported,
     NodeProgressed,
+    RecoveryPlanned,
     Resumed,
     SpareChecked,
     StateReceived,
     Ticked,
-    VerdictReached,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.batching import joined
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
-from keepstep.core.types import Course, Generation, Lineage, Verdict, Vote
+from keepstep.core.types import Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.recovery_plan import verdict
 from keepstep.sim.event_queue import Agenda
 from keepstep.sim.invariants import Invariants, Violation
@@ -193,7 +193,7 @@ class MonthCluster:
                     self._exit(action.worker, -9)
                 case EndJob():
                     self._end = action
-                case Say():
+                case Log():
                     self._say(f"{self._agenda.now_s / DAY_S:7.3f} d  {action.text}")
 
     def _starter(self, order: StartWorker) -> Callable[[], None]:
@@ -205,14 +205,14 @@ class MonthCluster:
             if (order.node, order.slot) in self._broken:
                 self._hear(SpareChecked(worker=order.worker, ok=False, detail="its device does not compute"))
             else:
-                self._hear(WorkerParked(worker=order.worker, readiness="warm"))
+                self._hear(WorkerIdle(worker=order.worker, readiness="warm"))
 
         return start
 
     def _tell_parked(self, worker: int, readiness: str) -> None:
         def parked() -> None:
             if worker in self._home:
-                self._hear(WorkerParked(worker=worker, readiness=readiness))
+                self._hear(WorkerIdle(worker=worker, readiness=readiness))
 
         self._agenda.after(self.month.recovery_s, parked)
 
@@ -312,7 +312,7 @@ class MonthCluster:
                 if worker in places:
                     course = found.courses[worker]
                     told.setdefault(course, []).append(
-                        VerdictReached(
+                        RecoveryPlanned(
                             worker=worker,
                             generation=number,
                             target=found.target,
@@ -326,7 +326,7 @@ class MonthCluster:
                 self._hear(joined(node, verdicts))
                 if course is Course.RECEIVE:
                     for one in verdicts:
-                        assert isinstance(one, VerdictReached)
+                        assert isinstance(one, RecoveryPlanned)
                         self._hear(
                             StateReceived(
                                 worker=one.worker,
@@ -338,7 +338,7 @@ class MonthCluster:
                         )
         return True
 
-    def _no_copy_left(self, generation: Generation, found: Verdict) -> bool:
+    def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         raise Violation(
             f"generation {generation.number} goes to step {found.target}, and {self._step} are held"
         )
@@ -379,7 +379,7 @@ class MonthCluster:
                 self._hear(WorkerSuspected(worker=worker, reason=name, published=self._published))
             case "link":
                 self._hear(
-                    Complained(
+                    FailureReported(
                         worker=worker,
                         generation=generation.number,
                         reason=name,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from keepstep.core.types import Attempt, Generation, Lineage, Verdict
+from keepstep.core.types import Attempt, Generation, Lineage, RecoveryPlan
 from keepstep.core.worker.phase import WorkerPhase
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class Invariants:
         if step > self.published.get(world, 0):
             self.published[world] = step
 
-    def verdict_learnt(self, worker: VirtualWorker, number: int, verdict: Verdict) -> None:
+    def verdict_learnt(self, worker: VirtualWorker, number: int, verdict: RecoveryPlan) -> None:
         published = self.published.get(self.world_of(number), 0)
         if verdict.target is not None and verdict.target < published:
             raise Violation(

@@ -9,8 +9,15 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from keepstep.core.actions import Lend, Prepare
-from keepstep.core.events import DrainRequested, Event, LendReady, MoveReady, MoveRequested, UndrainRequested
+from keepstep.core.actions import Prepare, ServeMigration
+from keepstep.core.events import (
+    DrainRequested,
+    Event,
+    MigrationRequested,
+    MigrationSourceReady,
+    MigrationTargetReady,
+    UndrainRequested,
+)
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyStarted, Interrupted, PlanDue, StateAdopted
 from keepstep.core.worker.phase import WorkerPhase
@@ -38,7 +45,7 @@ def ask_for_moves(cluster: Cluster) -> None:
     for _ in range(cluster.story.moves):
         at_s = rng.uniform(0.5, 4.0)
         if rng.random() < 0.7:
-            wish: Event = MoveRequested(rank=rng.randrange(cluster.story.world_size), reason="a story")
+            wish: Event = MigrationRequested(rank=rng.randrange(cluster.story.world_size), reason="a story")
         else:
             node = rng.choice(list(cluster.nodes))
             wish = DrainRequested(node=node, reason="a story")
@@ -46,9 +53,9 @@ def ask_for_moves(cluster: Cluster) -> None:
         cluster.agenda.after(at_s, partial(ask, wish))
 
 
-def take_order(action: Lend | Prepare, worker: VirtualWorker) -> None:
+def take_order(action: ServeMigration | Prepare, worker: VirtualWorker) -> None:
     """What the controller tells the source, and then the target."""
-    if isinstance(action, Lend):
+    if isinstance(action, ServeMigration):
         worker.lending.begin(action)
     else:
         worker.following.begin(action)
@@ -63,11 +70,11 @@ class Lending:
         self._held: int | None = None  # the step whose state the target says to hold
         self._forced = False
 
-    def begin(self, action: Lend) -> None:
+    def begin(self, action: ServeMigration) -> None:
         if self._worker.machine.generation is not None:
             if action.target != self.target:
                 self.target, self._held, self._forced = action.target, None, False
-            ready = LendReady(worker=self._worker.number, target=action.target, address="here")
+            ready = MigrationSourceReady(worker=self._worker.number, target=action.target, address="here")
             self._worker.cluster.report(self._worker, ready)
 
     def end(self, entered: Generation) -> None:
@@ -176,7 +183,7 @@ class Following:
             self._told = True
             fits = self._held is not None
             self._worker.cluster.report(
-                self._worker, MoveReady(worker=self._worker.number, rank=self.rank, fits=fits)
+                self._worker, MigrationTargetReady(worker=self._worker.number, rank=self.rank, fits=fits)
             )
 
     def hear_switch(self, source: VirtualWorker, plan: Generation) -> None:

@@ -12,11 +12,11 @@ from keepstep.core.actions import Probe
 from keepstep.core.detection.heartbeats import ASKING_S
 from keepstep.core.events import (
     AgentDisconnected,
-    AgentDoubted,
     AgentJoined,
-    AgentSilent,
+    HeartbeatLate,
+    HeartbeatMissed,
     ProbeAnswered,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.sim.event_queue import Channel
@@ -111,11 +111,11 @@ def cut_node(cluster: Cluster) -> None:
 
     def doubted() -> None:
         if VICTIM in cluster.reach.cut and cluster.end is None:
-            cluster.deliver(AgentDoubted(node=VICTIM), Channel(cluster.agenda))
+            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.agenda))
 
     def still_silent() -> None:
         if VICTIM in cluster.reach.cut and cluster.end is None:
-            event = AgentSilent(node=VICTIM, silent_s=cluster.agenda.now_s - began_s)
+            event = HeartbeatMissed(node=VICTIM, silent_s=cluster.agenda.now_s - began_s)
             cluster.deliver(event, Channel(cluster.agenda))
             cluster.agenda.after(SILENCE_TOLD_S, still_silent)
 
@@ -170,7 +170,7 @@ def parked_again(cluster: Cluster, node: str) -> None:
     for worker in list(cluster.workers.values()):
         parked = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
         if parked and worker.node == node:
-            cluster.hear(WorkerParked(worker=worker.number, readiness=worker.readiness))
+            cluster.hear(WorkerIdle(worker=worker.number, readiness=worker.readiness))
 
 
 def joined(cluster: Cluster, node: str) -> AgentJoined:

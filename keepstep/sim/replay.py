@@ -16,9 +16,9 @@ from keepstep.core.accounting.guarantee import Failure as Counted
 from keepstep.core.accounting.guarantee import Tally
 from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.core.actions import Action, Persist
-from keepstep.core.events import FingerprintTaken, Resumed, VerdictReached
+from keepstep.core.events import FingerprintTaken, RecoveryPlanned, Resumed
 from keepstep.core.job.batching import joined
-from keepstep.core.types import Course, Generation, Verdict
+from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.sim.fleet import SETTLE_S, Month, MonthCluster
 from keepstep.sim.invariants import Violation
 from keepstep.sim.trace import Failure
@@ -258,10 +258,10 @@ class _Job(MonthCluster):
                 if back:
                     self._hear(joined(node, back))
 
-    def _no_copy_left(self, generation: Generation, found: Verdict) -> bool:
+    def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         """What the members would report; the core then starts the script again, from its own checkpoint."""
         self._hear(
-            VerdictReached(
+            RecoveryPlanned(
                 worker=next(iter(generation.ranks)),
                 generation=generation.number,
                 target=None,

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from keepstep.core.events import (
-    Complained,
+    FailureReported,
     Progressed,
+    RecoveryPlanned,
     Resumed,
     StateReceived,
-    VerdictReached,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import (
@@ -100,7 +100,7 @@ class VirtualWorker:
         if self.machine.phase is WorkerPhase.PARKED:
             self.readiness = readiness
             self.cluster.tell(f"w{self.number} is parked, {readiness}")
-            self.cluster.report(self, WorkerParked(worker=self.number, readiness=readiness))
+            self.cluster.report(self, WorkerIdle(worker=self.number, readiness=readiness))
 
     # ---- driving the machine --------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class VirtualWorker:
         self.cluster.tell(f"w{self.number} complains about generation {action.generation}: {action.reason}")
         self.cluster.report(
             self,
-            Complained(
+            FailureReported(
                 worker=self.number,
                 generation=action.generation,
                 reason=action.reason,
@@ -250,7 +250,7 @@ class VirtualWorker:
         self.cluster.invariants.verdict_learnt(self, number, verdict)
         self.cluster.report(
             self,
-            VerdictReached(
+            RecoveryPlanned(
                 worker=self.number,
                 generation=number,
                 target=verdict.target,

@@ -13,7 +13,7 @@ import torch
 import torch._dynamo  # the first optimizer takes half a second to import it: a spare has that behind it
 import torch.distributed as dist
 
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
@@ -121,7 +121,7 @@ def _init_protected(
     session.spare_check.before_parking()
     if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
         devices.select_cuda_device(backend)
-    session.link.send(WorkerParked(worker=session.worker, readiness="warm", pid=os.getpid()))
+    session.link.send(WorkerIdle(worker=session.worker, readiness="warm", pid=os.getpid()))
     generation = session.await_rank(symmetric=symmetric)
     session.page.enter(Phase.SETUP)
     groups = session.groups

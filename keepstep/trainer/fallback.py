@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.core.actions import Announce, Release
-from keepstep.core.events import SelfCheckFailed, WorkerParked
+from keepstep.core.events import SelfCheckFailed, WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
@@ -143,7 +143,7 @@ class _Worker:
         self._page.enter(Phase.PARKED)
         self._link.start()
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))
-        self._link.send(WorkerParked(worker=worker, readiness="warm", pid=os.getpid()))
+        self._link.send(WorkerIdle(worker=worker, readiness="warm", pid=os.getpid()))
         while not self._named.wait(1.0):  # the link ends this process when its agent is gone
             pass
         generation = self._generation

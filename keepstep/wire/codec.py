@@ -86,7 +86,7 @@ class _Schema:
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
-        self._name = cls.__name__
+        self._name = TAGS.get(cls, cls.__name__)
         hints = typing.get_type_hints(cls)
         names = [f.name for f in dataclasses.fields(cls)]
         self._fields = {name: _converters(hints[name]) for name in names}

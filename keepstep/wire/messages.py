@@ -17,10 +17,10 @@ WHOLE = "whole"  # of a journal: see Fetch
 # Of what a worker says, the newest of each of these kinds is told again when a connection was lost: worker to
 # agent, and agent to controller. Whether the one before had arrived cannot be known, so all may be heard twice.
 TOLD_AGAIN = (
-    events.Complained,
+    events.FailureReported,
     events.FingerprintTaken,
-    events.LendReady,
-    events.MoveReady,
+    events.MigrationSourceReady,
+    events.MigrationTargetReady,
     events.RecoveryInexact,
     events.Resumed,
     events.ScriptEnded,
@@ -30,10 +30,10 @@ TOLD_AGAIN = (
     events.SpareChecked,
     events.StateDescribed,
     events.StateReceived,
-    events.UsageRefused,
-    events.VerdictReached,
+    events.UsageRejected,
+    events.RecoveryPlanned,
     events.WorkerFinished,
-    events.WorkerParked,
+    events.WorkerIdle,
 )
 
 # ---- a worker's connection to its agent -----------------------------------------------------------
@@ -81,7 +81,7 @@ class Fenced:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LastWordHeard:
+class ExitReasonReceived:
     """Agent to worker: why you end is on its way to the controller. Your end itself comes after it."""
 
 
@@ -91,7 +91,7 @@ class DumpStacks:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JournalKept:
+class ReplayLogStored:
     """What a rank heard from its peers during setup, kept by the agent for whoever takes the rank. `whole`: and in its first steps."""
 
     worker: int
@@ -212,7 +212,7 @@ class PeerFetched:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PeerJournal:
+class PeerReplayLog:
     """An agent hands a rank's setup journal to the agent that keeps its records."""
 
     rank: int

@@ -36,7 +36,7 @@ ASK_EVERY_S = 0.3
 STEP_S = 0.25
 BLOWS_PER_JOB = 5
 
-Say = Callable[[str], object]
+Log = Callable[[str], object]
 
 
 class SoakFailed(AssertionError):  # noqa: N818 - an outcome
@@ -59,7 +59,7 @@ class Count:
 
 
 def soak(
-    folder: Path, seed: int, kills: int, *, blows_per_job: int = BLOWS_PER_JOB, say: Say = print
+    folder: Path, seed: int, kills: int, *, blows_per_job: int = BLOWS_PER_JOB, say: Log = print
 ) -> Count:
     """Harm jobs until so many kills have struck. Raises SoakFailed at the first job that is not identical."""
     count = Count()
@@ -82,7 +82,7 @@ def one(
     blows_per_job: int,
     references: References,
     count: Count,
-    say: Say,
+    say: Log,
 ) -> None:
     """One job of a soak. Raises SoakFailed with the command that repeats it."""
     say(str(plan))
@@ -132,7 +132,7 @@ def _launch(plan: JobPlan, run_dir: Path, more: list[str], *, spares: int, fault
 class Harmed:
     """One job that is harmed in every burst but the first."""
 
-    def __init__(self, plan: JobPlan, folder: Path, seed: int, count: Count, say: Say) -> None:
+    def __init__(self, plan: JobPlan, folder: Path, seed: int, count: Count, say: Log) -> None:
         self._plan = plan
         self._folder = folder
         self._count = count

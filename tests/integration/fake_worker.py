@@ -18,13 +18,13 @@ from typing import Any
 
 from keepstep.core.actions import Announce, Release, StandBy
 from keepstep.core.events import (
+    RecoveryPlanned,
     Resumed,
     ScriptFailed,
     StateReceived,
-    UsageRefused,
-    VerdictReached,
+    UsageRejected,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.errors import WireError
 from keepstep.wire import codec, framing
@@ -63,7 +63,7 @@ class Player:
     def take(self, message: Any) -> None:
         match message:
             case StandBy() if self.rank is None:
-                self.say(WorkerParked(worker=WORKER, readiness="hot"))
+                self.say(WorkerIdle(worker=WORKER, readiness="hot"))
             case Announce():
                 self.join(message.generation)
             case Release():
@@ -83,7 +83,7 @@ class Player:
         if course == "receive":
             self.step = max(self.published_by_others(), 0)
         self.say(
-            VerdictReached(
+            RecoveryPlanned(
                 **common, target=self.step, course=course, reason="told so", connect_s=0.001, vote_s=0.002
             )
         )
@@ -105,8 +105,8 @@ class Player:
 
     def play(self) -> None:
         if self.options.refuse:
-            self.say(UsageRefused(worker=WORKER, message=self.options.refuse))
-        self.say(WorkerParked(worker=WORKER, readiness="warm"))
+            self.say(UsageRejected(worker=WORKER, message=self.options.refuse))
+        self.say(WorkerIdle(worker=WORKER, readiness="warm"))
         while self.rank is None:
             self.take(self.hear())
         print(f"playing rank {self.rank}", flush=True)

@@ -87,7 +87,7 @@ def place(harms: Sequence[Harm], until: int) -> list[Placed]:
 
 
 @dataclass(slots=True)
-class Verdict:
+class RecoveryPlan:
     """What was seen of one harm. `difference`: between the losses of the two runs up to the burst's end.
 
     `incidents`: those of its faults; where it has none, all that were opened from the harm to the burst's end.
@@ -104,7 +104,7 @@ class Story:
     """A harmed job that has ended, and how it went with each harm. `failure`: why it stopped short of its end."""
 
     run_dir: Path
-    verdicts: dict[str, Verdict] = field(default_factory=dict)
+    verdicts: dict[str, RecoveryPlan] = field(default_factory=dict)
     failure: str = ""
     output: str = ""  # the end of what was said
     console: str = ""  # all of it
@@ -210,7 +210,7 @@ def _conduct(
             if code != 0:
                 raise JobFailed(f"exit code {code}")
         difference = first_difference(undisturbed, job.reader.reports, done)
-        story.verdicts[one.harm.name] = Verdict([], difference, incidents=job.incidents()[known:])
+        story.verdicts[one.harm.name] = RecoveryPlan([], difference, incidents=job.incidents()[known:])
 
 
 def _judge(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from keepstep.core.types import Verdict, Vote
+from keepstep.core.types import RecoveryPlan, Vote
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
@@ -20,15 +20,15 @@ class Promises:
         world: World,
         rules: Rules | None = None,
         machine: type[WorkerMachine] = WorkerMachine,
-        decide: Callable[[Sequence[Vote]], Verdict] = shipped_verdict,
+        decide: Callable[[Sequence[Vote]], RecoveryPlan] = shipped_verdict,
     ) -> None:
         self.world = world
         self.rules = rules or Rules()
         self.machine = machine
         self._decide = decide
-        self._verdicts: dict[tuple[Vote, ...], Verdict] = {}
+        self._verdicts: dict[tuple[Vote, ...], RecoveryPlan] = {}
 
-    def decide(self, votes: Sequence[Vote]) -> Verdict:
+    def decide(self, votes: Sequence[Vote]) -> RecoveryPlan:
         key = tuple(sorted(votes, key=lambda vote: vote.worker))
         if key not in self._verdicts:
             self._verdicts[key] = self._decide(key)

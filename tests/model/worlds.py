@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.types import Course, Verdict, Vote
+from keepstep.core.types import Course, RecoveryPlan, Vote
 from keepstep.core.worker.events import BlockEnded, CollectiveFailed, CopyCompleted, CopyStarted, Publish
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
@@ -125,17 +125,19 @@ class WithoutLastByte(WorkerMachine):
         return actions
 
 
-def without_fallback(votes: Sequence[Vote]) -> Verdict:
+def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
     """The target is simply the newest step; if a shard cannot reach it, all roll back."""
     steps = [vote.step for vote in votes if vote.step is not None and vote.held_shard == vote.shard]
     decided = verdict(votes)
     if steps and decided.target is not None and decided.target < max(steps):
         back = {vote.worker: Course.ROLLBACK for vote in votes}
-        return Verdict(target=None, lineage=None, courses=back, checkpoint=None, reason="not the maximum")
+        return RecoveryPlan(
+            target=None, lineage=None, courses=back, checkpoint=None, reason="not the maximum"
+        )
     return decided
 
 
-def without_tag(votes: Sequence[Vote]) -> Verdict:
+def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
     """Every state of the right step counts, whatever its lineage."""
     decided = verdict(votes)
     if decided.target is None:
@@ -149,7 +151,7 @@ def without_tag(votes: Sequence[Vote]) -> Verdict:
         elif vote.step == step - 1 and vote.attempt is not None:
             course = Course.ROLL
         courses[vote.worker] = course
-    return Verdict(
+    return RecoveryPlan(
         target=step, lineage=decided.lineage, courses=courses, checkpoint=None, reason="whatever its lineage"
     )
 

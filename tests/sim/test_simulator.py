@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.core.actions import Announce, Persist
-from keepstep.core.events import AgentJoined, Complained
+from keepstep.core.events import AgentJoined, FailureReported
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.backfill import FillBook
 from keepstep.core.state.migrations import Stage
@@ -144,7 +144,7 @@ class AnnouncesBeforePersisting(JobMachine):
 
 class IgnoresComplaints(JobMachine):
     def step(self, event, now_s):
-        return [] if isinstance(event, Complained) else super().step(event, now_s)
+        return [] if isinstance(event, FailureReported) else super().step(event, now_s)
 
 
 class SeesNoFillJobs(FillBook):

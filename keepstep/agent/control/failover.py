@@ -22,7 +22,14 @@ from keepstep.agent.control.rpc import Questions
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.peers.service import Peers
 from keepstep.core.failover.election import Deputy, Promise, majority
-from keepstep.core.failover.messages import Ballot, ControllerMoved, EntriesKept, KeepEntries, Voted, WhoLeads
+from keepstep.core.failover.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    ControllerMoved,
+    LeaderQuery,
+    RequestVote,
+    RequestVoteReply,
+)
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode, from_json
 
@@ -89,7 +96,7 @@ class DeputyDesk:
         if self._config.host_controller is None:
             raise WireError("no controller can be started here")
         order = from_json(about["order"])
-        if not isinstance(order, KeepEntries) or len(order.hashes) != len(about["entries"]):
+        if not isinstance(order, AppendEntries) or len(order.hashes) != len(about["entries"]):
             raise WireError("this is no order to keep entries")
         told = {key: about[key] for key in ("kit", "addresses", "after_s")}
         if told["kit"] is None:  # it has not changed
@@ -118,7 +125,7 @@ class DeputyDesk:
             kept = replace(kept, written=False)
         return encode(kept)
 
-    def _take(self, order: KeepEntries, kept: EntriesKept, new: list[str]) -> None:
+    def _take(self, order: AppendEntries, kept: AppendEntriesReply, new: list[str]) -> None:
         """Have our lines say what `keep` has accepted."""
         length = len(self._deputy.hashes)
         lines = [*self._lines[: order.after], *new, *self._lines[order.after + len(new) :]] if kept.ok else []
@@ -167,12 +174,12 @@ class DeputyDesk:
     def answer(self, message: Any) -> Any:
         """The answer to another agent's word about the controller. Raises WireError for anything else."""
         match message:
-            case Ballot():
+            case RequestVote():
                 alone = self._away_s() >= float(self._about.get("after_s", 0)) / 2 > 0
                 before = replace(self._deputy.promise)
                 given = self._deputy.votes_for(message, alone=alone, now_s=time.monotonic())
-                return Voted(given=given and (message.trial or self._is_written(before)))
-            case WhoLeads():
+                return RequestVoteReply(given=given and (message.trial or self._is_written(before)))
+            case LeaderQuery():
                 known = self.news is not None and self.news.job == message.job
                 return self.news if known else ControllerMoved(job=message.job, term=0, url="")
             case ControllerMoved():
@@ -217,7 +224,7 @@ class DeputyDesk:
         stands = trial or (promise.term, promise.vote) == (ballot.term, ballot.seat)
         return stands and 1 + sum(votes) >= majority(seats)
 
-    async def _ask(self, peer: str, ballot: Ballot) -> bool:
+    async def _ask(self, peer: str, ballot: RequestVote) -> bool:
         config = self._config
         try:
             answer = await call(
@@ -229,7 +236,7 @@ class DeputyDesk:
             )
         except CALL_FAILURES:
             return False
-        return isinstance(answer, Voted) and answer.given
+        return isinstance(answer, RequestVoteReply) and answer.given
 
     async def _take_office(self) -> None:
         """Lay out what the next controller begins with, and have it started."""

@@ -17,19 +17,19 @@ from collections import OrderedDict
 from dataclasses import replace
 
 from keepstep.core.events import (
-    Complained,
     Event,
+    FailureReported,
     FingerprintTaken,
     HealthSeen,
-    Knocked,
     NodeProgressed,
+    ReachabilityChanged,
+    RecoveryPlanned,
     ReplicaChecked,
     Resumed,
     ScriptEnded,
     ScriptFailed,
     StateReceived,
-    UsageRefused,
-    VerdictReached,
+    UsageRejected,
     WorkerExited,
 )
 from keepstep.core.job.batching import alike, joined
@@ -41,11 +41,11 @@ _INFORM = (
     HealthSeen,
     Answer,
     FingerprintTaken,
-    Knocked,
+    ReachabilityChanged,
     ReplicaChecked,
     Resumed,
     StateReceived,
-    VerdictReached,
+    RecoveryPlanned,
 )
 
 
@@ -141,11 +141,11 @@ class Outbox:
             self._progress = None
 
 
-_OF_A_GENERATION = (Complained, Resumed, StateReceived, VerdictReached)
+_OF_A_GENERATION = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
 
 
 # What still matters when the worker has ended, and of how many such workers it is kept.
-_LAST_WORDS = (ScriptFailed, ScriptEnded, UsageRefused)
+_LAST_WORDS = (ScriptFailed, ScriptEnded, UsageRejected)
 _KEPT_OF_THE_DEAD = 64
 
 

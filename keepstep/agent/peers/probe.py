@@ -12,12 +12,14 @@ from collections.abc import Callable
 from keepstep.agent.peers.client import probe
 from keepstep.agent.workers.membership import Announcements
 from keepstep.core.detection.heartbeats import ASKING_S
-from keepstep.core.events import Knocked
+from keepstep.core.events import ReachabilityChanged
 
 PAUSE_S = 0.5
 
 
-async def keep_knocking(node: str, announcements: Announcements, send: Callable[[Knocked], None]) -> None:
+async def keep_knocking(
+    node: str, announcements: Announcements, send: Callable[[ReachabilityChanged], None]
+) -> None:
     """Until cancelled: tell of each knock that nobody answers, and of the first behind them that somebody does."""
     missed = False
     while True:
@@ -31,5 +33,5 @@ async def keep_knocking(node: str, announcements: Announcements, send: Callable[
         if address is not None:
             answered = await probe(address, ASKING_S) != "silent"
             if missed or not answered:
-                send(Knocked(node=node, answered=answered))
+                send(ReachabilityChanged(node=node, answered=answered))
             missed = not answered

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.workers.membership import Announcements
-from keepstep.wire.messages import WHOLE, PeerFetch, PeerFetched, PeerJournal
+from keepstep.wire.messages import WHOLE, PeerFetch, PeerFetched, PeerReplayLog
 
 HAND_OVER_TIMEOUT_S = 5.0
 ATTEMPTS = 5
@@ -67,7 +67,7 @@ class Journals:
         """A rank is about to be taken over by a worker of this node, or just rehearsed."""
         self.keep(rank, data, whole=whole)
 
-    def take(self, handed: PeerJournal) -> None:
+    def take(self, handed: PeerReplayLog) -> None:
         """Another node's agent hands one over."""
         old = self._kept.get(handed.rank)
         if old is not None and (
@@ -138,7 +138,7 @@ class Journals:
             given = (peer, hash((kept.data, kept.fresh_since, kept.whole)))
             if not kept.own or self._handed.get(rank) == given:
                 continue
-            message = PeerJournal(rank=rank, fresh_since=kept.fresh_since, data=kept.data, whole=kept.whole)
+            message = PeerReplayLog(rank=rank, fresh_since=kept.fresh_since, data=kept.data, whole=kept.whole)
             try:
                 await call(
                     peer,

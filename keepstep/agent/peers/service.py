@@ -26,11 +26,11 @@ from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.membership import Announcements
 from keepstep.core.actions import Announce, Probe
-from keepstep.core.events import Knocked, ProbeAnswered
+from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import RecordSent
-from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched, PeerHello, PeerJournal
+from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched, PeerHello, PeerReplayLog
 from keepstep.wire.shared_memory import Page
 
 MAX_PROBES = 32
@@ -85,7 +85,7 @@ class Peers:
         with contextlib.suppress(ValueError):
             self._listener.preferred_port = parse_address(address)[1]
 
-    async def open(self, tell: Callable[[Knocked], None] | None = None) -> None:
+    async def open(self, tell: Callable[[ReachabilityChanged], None] | None = None) -> None:
         """Listen; `tell` hears when other nodes are out of reach. Raises UsageError."""
         limits.raise_open_files()
         await self._listener.open()
@@ -164,7 +164,7 @@ class Peers:
     def _answer(self, fetch: PeerFetch) -> PeerFetched:
         return self.journals.answer(fetch) if fetch.what == "journal" else self.records.answer(fetch)
 
-    def _take(self, journal: PeerJournal) -> None:
+    def _take(self, journal: PeerReplayLog) -> None:
         if not 0 <= journal.rank < self.world_size:
             raise WireError(f"there is no rank {journal.rank} to keep a journal for")
         self.journals.take(journal)

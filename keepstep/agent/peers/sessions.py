@@ -13,7 +13,7 @@ from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent, pack_ack, unpack_record
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.messages import PeerFetch, PeerFetched, PeerJournal, PeerWelcome
+from keepstep.wire.messages import PeerFetch, PeerFetched, PeerReplayLog, PeerWelcome
 
 
 class StoreRole:
@@ -79,7 +79,7 @@ class AgentRole:
     def __init__(
         self,
         fetch: Callable[[PeerFetch], PeerFetched],
-        take: Callable[[PeerJournal], None],
+        take: Callable[[PeerReplayLog], None],
         about_controller: Callable[[Any], Any],
         node: str,
         send: Send,
@@ -95,7 +95,7 @@ class AgentRole:
         match message:
             case PeerFetch():
                 self._send(encode(self._fetch(message)))
-            case PeerJournal():
+            case PeerReplayLog():
                 self._take(message)
                 self._send(encode(PeerWelcome(node=self._node)))
             case _:

@@ -28,8 +28,8 @@ from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.environment import fill_environment
 from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
-from keepstep.core.actions import EndFill, StartFill
-from keepstep.core.events import FillEnded
+from keepstep.core.actions import StartBackfill, StopBackfill
+from keepstep.core.events import BackfillEnded
 
 LOOK_S = 0.02
 ANSWER_S = 2.0  # for the driver's answer itself
@@ -111,7 +111,7 @@ class _Run:
 class Fills:
     """The table of runs. `send(event)` tells the controller."""
 
-    def __init__(self, run_dir: Path, send: Callable[[FillEnded], None]) -> None:
+    def __init__(self, run_dir: Path, send: Callable[[BackfillEnded], None]) -> None:
         self._run_dir = run_dir
         self._send = send
         self._grace_s = DEFAULT_GRACE_S
@@ -120,7 +120,7 @@ class Fills:
         self._guardian: Guardian | None = None
         self._leaving = False
         self._runs: dict[int, _Run] = {}
-        self._ended: dict[int, FillEnded] = {}
+        self._ended: dict[int, BackfillEnded] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def begin(self, page_dir: Path, grace_s: float, *, guarded: bool) -> None:
@@ -141,9 +141,9 @@ class Fills:
         for event in self._ended.values():
             self._send(event)
 
-    def carry_out(self, action: StartFill | EndFill) -> None:
+    def carry_out(self, action: StartBackfill | StopBackfill) -> None:
         """Start or end one. A start is ignored while the node is being left."""
-        if isinstance(action, EndFill):
+        if isinstance(action, StopBackfill):
             self._end(action)
         elif not self._leaving and action.fill not in self._runs:
             self._start(action)
@@ -159,7 +159,7 @@ class Fills:
             await asyncio.to_thread(self._guardian.dismiss)
             self._guardian = None
 
-    def _start(self, action: StartFill) -> None:
+    def _start(self, action: StartBackfill) -> None:
         """Start the command; that it cannot be started is its end."""
         assert self._pages is not None
         if not self._guarded:
@@ -183,7 +183,7 @@ class Fills:
                 os.close(output)
         except (OSError, ValueError) as error:
             why = f"it cannot be started: {error}"
-            self._tell(FillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why))
+            self._tell(BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why))
             return
         with contextlib.suppress(OSError):  # gone already
             os.setpriority(os.PRIO_PGRP, process.pid, LOWEST_PRIORITY)
@@ -191,12 +191,12 @@ class Fills:
             action.fill, action.run, mark, process, environment["CUDA_VISIBLE_DEVICES"], {process.pid}
         )
 
-    def _end(self, action: EndFill) -> None:
+    def _end(self, action: StopBackfill) -> None:
         run = self._runs.get(action.fill)
         if run is not None and run.run == action.run:
             self._order_to_leave(run, self._grace_s)
         else:
-            unknown = FillEnded(fill=action.fill, run=action.run, status=None)
+            unknown = BackfillEnded(fill=action.fill, run=action.run, status=None)
             self._send(self._ended.get(action.fill, unknown))
 
     def _order_to_leave(self, run: _Run, grace_s: float) -> None:
@@ -239,9 +239,9 @@ class Fills:
             log.error("fill job %s has ended, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
         waited_s = 0.0 if run.told_s is None else time.monotonic() - run.told_s
-        self._tell(FillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
+        self._tell(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
 
-    def _tell(self, event: FillEnded) -> None:
+    def _tell(self, event: BackfillEnded) -> None:
         self._ended[event.fill] = event
         while len(self._ended) > REMEMBERED:
             del self._ended[next(iter(self._ended))]

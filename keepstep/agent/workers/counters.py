@@ -5,7 +5,7 @@ A number that cannot be true is not passed on: the controller would refuse the r
 
 from __future__ import annotations
 
-from keepstep.core.events import Complained
+from keepstep.core.events import FailureReported
 from keepstep.core.job.validation import MOST_STEPS, doubt
 from keepstep.wire.shared_memory import Page
 
@@ -32,5 +32,7 @@ def published_of(page: Page) -> int:
 
 def lie_of(page: Page) -> str:
     """What cannot be true of its counters, in words; "" when all of it can."""
-    claim = Complained(worker=page.worker, generation=0, reason="", step=page.step, published=page.published)
+    claim = FailureReported(
+        worker=page.worker, generation=0, reason="", step=page.step, published=page.published
+    )
     return doubt(claim, world_size=0, newest=None) or ""

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.core.actions import StartFill
+from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
@@ -144,7 +144,7 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
 
 
 def fill_environment(
-    action: StartFill, *, mark: str, base: Mapping[str, str] | None = None
+    action: StartBackfill, *, mark: str, base: Mapping[str, str] | None = None
 ) -> dict[str, str]:
     """The environment of a fill job: the agent's own without the job's secrets, and which slot it has.
 

@@ -13,13 +13,14 @@ from keepstep.agent.workers.pool import Workers
 from keepstep.agent.workers.server import Link
 from keepstep.core.events import (
     REPLICA_EVENTS,
-    Complained,
+    BackupMissed,
+    BackupRegained,
     Event,
+    FailureReported,
     FingerprintTaken,
-    KeeperMissed,
-    KeeperRegained,
-    LendReady,
-    MoveReady,
+    MigrationSourceReady,
+    MigrationTargetReady,
+    RecoveryPlanned,
     Resumed,
     ScriptEnded,
     ScriptFailed,
@@ -28,27 +29,26 @@ from keepstep.core.events import (
     SpareChecked,
     StateDescribed,
     StateReceived,
-    UsageRefused,
-    VerdictReached,
+    UsageRejected,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.validation import doubt
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
-from keepstep.wire.messages import Fetch, Hello, JobSpec, JournalKept, LastWordHeard, Welcome
+from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, ReplayLogStored, Welcome
 
 _FORWARDED = (
-    WorkerParked,
-    VerdictReached,
+    WorkerIdle,
+    RecoveryPlanned,
     StateReceived,
     Resumed,
     FingerprintTaken,
-    KeeperMissed,
-    KeeperRegained,
-    LendReady,
-    MoveReady,
+    BackupMissed,
+    BackupRegained,
+    MigrationSourceReady,
+    MigrationTargetReady,
     StateDescribed,
     SelfCheckFailed,
     SelfCheckPassed,
@@ -59,7 +59,7 @@ _FORWARDED = (
 
 
 # What speaks of a rank's state: only its player knows.
-_OF_THE_OWN_RANK = (FingerprintTaken, JournalKept, StateDescribed)
+_OF_THE_OWN_RANK = (FingerprintTaken, ReplayLogStored, StateDescribed)
 
 
 class Desk:
@@ -127,21 +127,21 @@ class Desk:
     def received(self, link: Link, message: Any) -> None:
         """Answer a worker's message or pass it on. Raises WireError for one that no worker may send."""
         self._doubt(link.worker, message)
-        if isinstance(message, WorkerParked) and (worker := self._workers.get(link.worker)) is not None:
+        if isinstance(message, WorkerIdle) and (worker := self._workers.get(link.worker)) is not None:
             worker.before_init = message.readiness == BEFORE_INIT
         match message:
-            case Complained():
+            case FailureReported():
                 published = max(message.published, self._workers.published())
                 # While the controller is away this waits, and training stands.
                 self._send(replace(message, published=published, first_evidence_s=time.monotonic()))
             case Fetch():
                 self._peers.fetch(link.worker, message, link.send)
-            case JournalKept():
+            case ReplayLogStored():
                 if self._announcements.speaks_for(link.worker, message.rank):  # else it is fenced, and late
                     self._peers.journals.keep(message.rank, message.data, whole=message.whole)
-            case ScriptFailed() | ScriptEnded() | UsageRefused():
+            case ScriptFailed() | ScriptEnded() | UsageRejected():
                 self._send(message)
-                link.send(LastWordHeard())  # else its end could be seen before this is read
+                link.send(ExitReasonReceived())  # else its end could be seen before this is read
             case _ if isinstance(message, _FORWARDED):
                 self._send(message)
             case _:

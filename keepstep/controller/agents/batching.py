@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, TypeGuard
 
 from keepstep.core.actions import Persist
-from keepstep.core.events import Event, NodeProgressed, NodeResumed, NodeVerdict
+from keepstep.core.events import Event, NodeProgressed, NodeRecoveryPlanned, NodeResumed
 
 FEW_AGENTS = 64
 TOGETHER_S = 0.05
@@ -20,16 +20,16 @@ TOGETHER_S = 0.05
 _OF_WORKERS = {
     NodeProgressed: ("steps",),
     NodeResumed: ("steps",),
-    NodeVerdict: ("connected_s", "voted_s"),
+    NodeRecoveryPlanned: ("connected_s", "voted_s"),
 }
-_Report = NodeProgressed | NodeResumed | NodeVerdict
+_Report = NodeProgressed | NodeResumed | NodeRecoveryPlanned
 
 
 def _likeness(report: _Report) -> Hashable:
     """Equal for reports that may be joined."""
-    if isinstance(report, NodeVerdict):
+    if isinstance(report, NodeRecoveryPlanned):
         same = (report.target, report.course, report.reason, report.bit_exact, report.recomputed)
-        return (NodeVerdict, report.generation, *same)
+        return (NodeRecoveryPlanned, report.generation, *same)
     return (type(report), report.generation)
 
 
@@ -74,7 +74,10 @@ class Joining:
                 return
 
     def _can_join(self, event: Event) -> TypeGuard[_Report]:
-        return isinstance(event, (NodeProgressed, NodeResumed, NodeVerdict)) and self._agents() > FEW_AGENTS
+        return (
+            isinstance(event, (NodeProgressed, NodeResumed, NodeRecoveryPlanned))
+            and self._agents() > FEW_AGENTS
+        )
 
     def join(self, event: Event) -> bool:
         """Keep a report until it is passed on with others; False when it cannot be joined to what is there."""

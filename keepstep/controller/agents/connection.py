@@ -21,11 +21,11 @@ from keepstep.core import events as evt
 from keepstep.core.actions import Announce
 from keepstep.core.events import (
     REPLICA_EVENTS,
-    FillEnded,
+    BackfillEnded,
     HealthSeen,
     LeaveAnnounced,
-    LendReady,
-    MoveReady,
+    MigrationSourceReady,
+    MigrationTargetReady,
     ScriptEnded,
 )
 from keepstep.errors import WireError
@@ -59,21 +59,21 @@ _CONNECTION_ENDED = (WireError, WebSocketDisconnect, RuntimeError, OSError)
 
 # What an agent may report. The rest of the events are the controller's own.
 AGENT_EVENTS = (
-    evt.WorkerParked,
+    evt.WorkerIdle,
     evt.SpareChecked,
     evt.WorkerExited,
     evt.WorkerSuspected,
-    evt.Complained,
+    evt.FailureReported,
     evt.NodeProgressed,
-    evt.KeeperMissed,
-    evt.KeeperRegained,
+    evt.BackupMissed,
+    evt.BackupRegained,
     LeaveAnnounced,
-    LendReady,
-    MoveReady,
+    MigrationSourceReady,
+    MigrationTargetReady,
     HealthSeen,
-    FillEnded,
-    evt.VerdictReached,
-    evt.NodeVerdict,
+    BackfillEnded,
+    evt.RecoveryPlanned,
+    evt.NodeRecoveryPlanned,
     evt.StateReceived,
     evt.Resumed,
     evt.NodeResumed,
@@ -84,16 +84,17 @@ AGENT_EVENTS = (
     evt.SelfCheckPassed,
     evt.ScriptFailed,
     ScriptEnded,
-    evt.UsageRefused,
+    evt.UsageRejected,
     evt.WorkerFinished,
-    evt.Knocked,
+    evt.ReachabilityChanged,
     evt.ProbeAnswered,
 )
 
 
 # How they begin on the wire (see `keepstep.wire.codec`).
 _JOINED = tuple(
-    f'{{"type":"{TAGS[kind]}"'.encode() for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeVerdict)
+    f'{{"type":"{TAGS[kind]}"'.encode()
+    for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeRecoveryPlanned)
 )
 
 

@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from keepstep.controller.api.bodies import object_of
-from keepstep.core.events import FillAdded, FillRemoved
+from keepstep.core.events import BackfillAdded, BackfillRemoved
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -23,7 +23,7 @@ MAX_PRIORITY = 1000
 def routes(controller: Controller) -> list[BaseRoute]:
     """`POST /api/fill` and `/api/fill/remove`; 409 with the reason when it cannot be done."""
 
-    async def put(event: FillAdded | FillRemoved) -> Response:
+    async def put(event: BackfillAdded | BackfillRemoved) -> Response:
         refusal = await controller.request(event)
         if refusal is not None:
             raise HTTPException(409, refusal)
@@ -36,7 +36,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
         body = await object_of(request)
         if set(body) != {"fill"} or type(body["fill"]) is not int:
             raise HTTPException(400, 'expected {"fill": its number}')
-        return await put(FillRemoved(fill=body["fill"]))
+        return await put(BackfillRemoved(fill=body["fill"]))
 
     return [
         Route("/api/fill", add, methods=["POST"]),
@@ -44,7 +44,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
     ]
 
 
-def _added(body: dict[str, Any]) -> FillAdded:
+def _added(body: dict[str, Any]) -> BackfillAdded:
     known = {"command", "directory", "priority", "by"}
     if unknown := sorted(set(body) - known):
         raise HTTPException(400, f"unknown field {unknown[0][:40]!r}")
@@ -61,4 +61,4 @@ def _added(body: dict[str, Any]) -> FillAdded:
         if not isinstance(value, str) or len(value) > MAX_TEXT or not value.isprintable():
             raise HTTPException(400, f"{name} must be a line of at most {MAX_TEXT} characters")
         texts[name] = value
-    return FillAdded(command=tuple(command), priority=priority, **texts)
+    return BackfillAdded(command=tuple(command), priority=priority, **texts)

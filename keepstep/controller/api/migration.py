@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from keepstep.controller.api.bodies import object_of
-from keepstep.core.events import DrainRequested, MoveRequested, UndrainRequested
+from keepstep.core.events import DrainRequested, MigrationRequested, UndrainRequested
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -21,7 +21,7 @@ MAX_TEXT = 500
 def routes(controller: Controller) -> list[BaseRoute]:
     """`POST /api/moves`, `/api/drains` and `/api/undrains`; 409 with the reason when it cannot be done."""
 
-    async def put(event: MoveRequested | DrainRequested | UndrainRequested) -> Response:
+    async def put(event: MigrationRequested | DrainRequested | UndrainRequested) -> Response:
         refusal = await controller.request(event)
         if refusal is not None:
             raise HTTPException(409, refusal)
@@ -29,7 +29,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
     async def move(request: Request) -> Response:
         body = await _body(request, required=("rank",), texts=("to", "reason", "by"))
-        return await put(MoveRequested(**body))
+        return await put(MigrationRequested(**body))
 
     async def drain(request: Request) -> Response:
         return await put(

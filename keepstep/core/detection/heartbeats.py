@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from keepstep.core.events import AgentDoubted, AgentHeard, AgentSilent
+from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
 # 2,000 agents send 2,000 heartbeats a second at most; few agents, one every quarter of a second each.
 FASTEST_HEARTBEAT_S = 0.25
@@ -84,14 +84,16 @@ class SilenceWatch:
         self._last_s = now_s
         return True
 
-    def step(self, heard: Mapping[str, Heard], now_s: float) -> list[AgentDoubted | AgentSilent | AgentHeard]:
+    def step(
+        self, heard: Mapping[str, Heard], now_s: float
+    ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
         """Look at every connected agent; one that disconnects is forgotten. `now_s` never goes back."""
         if self._last_s is None or now_s - self._last_s > self._largest_gap_s:
             self._watched_since_s = now_s
         self._last_s = now_s
         assert self._watched_since_s is not None
         self._silent = {node: silence for node, silence in self._silent.items() if node in heard}
-        found: list[AgentDoubted | AgentSilent | AgentHeard] = []
+        found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
         # Of thousands each is looked at once, and nearly all are well.
         marks = {node: agent.heard_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()}
         quiet = [node for node, until_s in marks.items() if until_s <= now_s]
@@ -99,15 +101,15 @@ class SilenceWatch:
             known, agent = self._silent.get(node), heard[node]
             if known is not None and agent.heard_s > known.last_s:
                 del self._silent[node]
-                found.append(AgentHeard(node=node))
+                found.append(HeartbeatResumed(node=node))
                 continue
             silent_s = now_s - max(agent.heard_s, self._watched_since_s)
             if silent_s > self._limit_s(agent) and (known is None or now_s - known.told_s >= REPEAT_S):
                 self._silent[node] = _Silence(last_s=agent.heard_s, told_s=now_s)
-                found.append(AgentSilent(node=node, silent_s=silent_s))
+                found.append(HeartbeatMissed(node=node, silent_s=silent_s))
             elif self._is_new_doubt(node, agent, silent_s):
                 self._doubted[node] = agent.heard_s
-                found.append(AgentDoubted(node=node))
+                found.append(HeartbeatLate(node=node))
         # Whoever connects next has just been heard.
         self._due_s = (
             now_s if self._silent else min((now_s + self._timeout_s - self._doubt_s, *marks.values()))

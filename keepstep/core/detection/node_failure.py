@@ -14,7 +14,13 @@ from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
 from keepstep.core.detection.agents import node_lost, slots_are_back
-from keepstep.core.events import AgentDisconnected, AgentDoubted, AgentHeard, AgentSilent, ProbeAnswered
+from keepstep.core.events import (
+    AgentDisconnected,
+    HeartbeatLate,
+    HeartbeatMissed,
+    HeartbeatResumed,
+    ProbeAnswered,
+)
 from keepstep.core.job.observe_mode import observe_node
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED, Inquiry, Link, NodeFacts, domain_of, shared_levels
@@ -49,14 +55,14 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
     _ask_others(state, node, now_s)
 
 
-def agent_doubted(state: JobState, event: AgentDoubted, now_s: float) -> None:
+def agent_doubted(state: JobState, event: HeartbeatLate, now_s: float) -> None:
     """Others are asked ahead: when it turns out to be silent, their answers are there."""
     node = state.nodes.get(event.node)
     if node is not None and node.link is Link.CONNECTED:
         _ask_others(state, node, now_s)
 
 
-def agent_silent(state: JobState, event: AgentSilent, now_s: float) -> None:
+def agent_silent(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
     """No heartbeats; said again while it lasts."""
     node = state.nodes.get(event.node)
     if node is None or node.link in (Link.LOST, Link.DISCONNECTED):
@@ -74,7 +80,7 @@ def agent_silent(state: JobState, event: AgentSilent, now_s: float) -> None:
         _ask_others(state, node, now_s)
 
 
-def agent_heard(state: JobState, event: AgentHeard, now_s: float) -> None:
+def agent_heard(state: JobState, event: HeartbeatResumed, now_s: float) -> None:
     """It spoke again. Whoever was given up meanwhile does not know that: it has to join anew."""
     node = state.nodes.get(event.node)
     if node is not None and node.link is Link.LOST:

@@ -10,7 +10,7 @@ from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
 from keepstep.core.detection.node_failure import EVIDENT_STEPS, SILENT, give_up, is_dispensable
-from keepstep.core.events import Knocked, ProbeAnswered
+from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import Link, NodeFacts, RollCall
 
@@ -19,7 +19,7 @@ AT_ONCE = 8  # when the whole network fails, thousands report
 VALID_S = 2.0
 
 
-def knocked(state: JobState, event: Knocked, now_s: float) -> None:
+def knocked(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
     """An agent has not reached another node, or has again."""
     node, calls = state.nodes.get(event.node), state.reach.roll_calls
     if node is None or state.ending is not None or state.stopping is not None or state.finishing:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.core.failover.messages import Ballot, EntriesKept, KeepEntries
+from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
 FIRST_SEAT = "(controller)"  # of the one that began the job; a later one has its node's name
 MOST = 4  # deputies: with them two machines may be lost at once
@@ -47,7 +47,7 @@ class Deputy:
         """Whether it has a say."""
         return self.name in self.promise.seats
 
-    def keep(self, order: KeepEntries) -> EntriesKept:
+    def keep(self, order: AppendEntries) -> AppendEntriesReply:
         """Take entries that fit behind those that are here. What they say is the caller's to keep."""
         if order.ledger != self.promise.ledger:
             self.promise, self.hashes = Promise(ledger=order.ledger), []
@@ -66,14 +66,14 @@ class Deputy:
             del self.hashes[end:]
         if order.whole and end == len(self.hashes):  # else it is late, and so are its seats
             promise.kept_term, promise.seats = order.term, order.seats
-        return EntriesKept(ok=True, term=promise.term, length=end, head=self._head_of(end))
+        return AppendEntriesReply(ok=True, term=promise.term, length=end, head=self._head_of(end))
 
-    def ballot(self, *, trial: bool) -> Ballot:
+    def ballot(self, *, trial: bool) -> RequestVote:
         """Stand for election. If it is no trial, this deputy has voted for itself with that."""
         promise = self.promise
         if not trial:
             promise.term, promise.vote = promise.term + 1, self.name
-        return Ballot(
+        return RequestVote(
             ledger=promise.ledger,
             seat=self.name,
             term=promise.term + trial,
@@ -82,7 +82,7 @@ class Deputy:
             trial=trial,
         )
 
-    def votes_for(self, ballot: Ballot, *, alone: bool, now_s: float) -> bool:
+    def votes_for(self, ballot: RequestVote, *, alone: bool, now_s: float) -> bool:
         """Whether `ballot` gets this deputy's vote. `alone`: the controller has been away from here for a while, too."""
         promise = self.promise
         repeated = ballot.term == promise.term and promise.vote == ballot.seat
@@ -108,9 +108,9 @@ class Deputy:
         """Whether it has voted for another one just now."""
         return now_s < self._bound_until_s
 
-    def _refusal(self) -> EntriesKept:
+    def _refusal(self) -> AppendEntriesReply:
         length = len(self.hashes)
-        return EntriesKept(ok=False, term=self.promise.term, length=length, head=self._head_of(length))
+        return AppendEntriesReply(ok=False, term=self.promise.term, length=length, head=self._head_of(length))
 
     def _head_of(self, length: int) -> str:
         return self.hashes[length - 1] if length else ""
@@ -173,7 +173,7 @@ class Council:
         have = 1 + sum(self.held.get(deputy, -1) >= length for deputy in self.deputies)
         return have >= majority(self.seats) and not self.superseded
 
-    def answered(self, deputy: str, order: KeepEntries, kept: EntriesKept) -> None:
+    def answered(self, deputy: str, order: AppendEntries, kept: AppendEntriesReply) -> None:
         """What a deputy said to an order."""
         if kept.term > self.term:
             self.superseded = True

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeepEntries:
+class AppendEntries:
     """The controller of `term` has a deputy keep the entries behind the first `after`, the newest of which is `before`.
 
     `ledger`: its first entry, which tells it from any other. `seats`: the controller's own and its deputies'.
@@ -23,7 +23,7 @@ class KeepEntries:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EntriesKept:
+class AppendEntriesReply:
     """A deputy's answer. `ok`: up to `length` entries its copy is the controller's ledger.
 
     Else `length` and `head` say what it holds, and `term` whom it follows: perhaps another controller. `written`: False
@@ -38,7 +38,7 @@ class EntriesKept:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ballot:
+class RequestVote:
     """A deputy asks for votes: it would be the controller of `term`. `trial`: nobody promises anything yet."""
 
     ledger: str
@@ -50,14 +50,14 @@ class Ballot:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Voted:
+class RequestVoteReply:
     """The answer to a Ballot."""
 
     given: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WhoLeads:
+class LeaderQuery:
     """A controller that comes back asks a deputy whether another one has taken its place."""
 
     job: str

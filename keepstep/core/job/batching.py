@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from keepstep.core.events import Event, NodeResumed, NodeVerdict, Resumed, VerdictReached
+from keepstep.core.events import Event, NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
 
 
 def alike(event: object) -> Hashable | None:
@@ -15,9 +15,9 @@ def alike(event: object) -> Hashable | None:
     match event:
         case Resumed():
             return (Resumed, event.generation)
-        case VerdictReached():
+        case RecoveryPlanned():
             same = (event.target, event.course, event.reason, event.bit_exact, event.recomputed)
-            return (VerdictReached, event.generation, *same)
+            return (RecoveryPlanned, event.generation, *same)
         case _:
             return None
 
@@ -30,18 +30,18 @@ def joined(node: str, events: Sequence[Event]) -> Event:
     if isinstance(first, Resumed):
         steps = {event.worker: event.step for event in events if isinstance(event, Resumed)}
         return NodeResumed(node=node, generation=first.generation, steps=steps)
-    assert isinstance(first, VerdictReached)
-    return _verdicts(node, [event for event in events if isinstance(event, VerdictReached)])
+    assert isinstance(first, RecoveryPlanned)
+    return _verdicts(node, [event for event in events if isinstance(event, RecoveryPlanned)])
 
 
-def as_of_node(event: VerdictReached) -> NodeVerdict:
+def as_of_node(event: RecoveryPlanned) -> NodeRecoveryPlanned:
     """The verdict of a single member, told as that of several is."""
     return _verdicts("", [event])
 
 
-def _verdicts(node: str, verdicts: Sequence[VerdictReached]) -> NodeVerdict:
+def _verdicts(node: str, verdicts: Sequence[RecoveryPlanned]) -> NodeRecoveryPlanned:
     first = verdicts[0]
-    return NodeVerdict(
+    return NodeRecoveryPlanned(
         node=node,
         generation=first.generation,
         target=first.target,

@@ -11,7 +11,7 @@ import signal
 from collections.abc import Iterable
 from typing import Any
 
-from keepstep.core.actions import Action, GiveBack, Persist
+from keepstep.core.actions import Action, Persist, ReturnMachine
 from keepstep.core.detection.agents import agent_joined, miss_absent, node_lost
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.detection.node_failure import (
@@ -25,29 +25,30 @@ from keepstep.core.detection.node_failure import (
 from keepstep.core.detection.partition import knocked, roll_call_answered
 from keepstep.core.events import (
     AgentDisconnected,
-    AgentDoubted,
-    AgentHeard,
     AgentJoined,
     AgentLost,
-    AgentSilent,
-    BorrowEvent,
-    Complained,
+    BackfillEnded,
+    BackupMissed,
+    BackupRegained,
     Event,
-    FillEnded,
+    FailureReported,
     FingerprintTaken,
-    KeeperMissed,
-    KeeperRegained,
-    Knocked,
+    HeartbeatLate,
+    HeartbeatMissed,
+    HeartbeatResumed,
     LeaveAnnounced,
-    LendReady,
     LinkMeasured,
-    MoveReady,
+    MigrationSourceReady,
+    MigrationTargetReady,
     NodeProgressed,
+    NodeRecoveryPlanned,
     NodeResumed,
-    NodeVerdict,
     PersistFailed,
+    PreemptionEvent,
     ProbeAnswered,
     Progressed,
+    ReachabilityChanged,
+    RecoveryPlanned,
     ReplicaEvent,
     Resumed,
     ScriptEnded,
@@ -60,11 +61,10 @@ from keepstep.core.events import (
     StateReceived,
     StopRequested,
     Ticked,
-    UsageRefused,
-    VerdictReached,
+    UsageRejected,
     WorkerExited,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.batching import as_of_node
@@ -158,18 +158,18 @@ class JobMachine:
                 node_lost(state, event.node, event.reason, now_s, event.first_evidence_s)
             case AgentDisconnected():
                 agent_disconnected(state, event, now_s)
-            case AgentDoubted():
+            case HeartbeatLate():
                 agent_doubted(state, event, now_s)
-            case AgentSilent():
+            case HeartbeatMissed():
                 agent_silent(state, event, now_s)
-            case AgentHeard():
+            case HeartbeatResumed():
                 agent_heard(state, event, now_s)
             case ProbeAnswered():
                 probe_answered(state, event)
                 roll_call_answered(state, event)
-            case Knocked():
+            case ReachabilityChanged():
                 knocked(state, event, now_s)
-            case WorkerParked():
+            case WorkerIdle():
                 self._worker_parked(event)
             case SpareChecked():
                 spare_checked(state, event, now_s)
@@ -179,22 +179,22 @@ class JobMachine:
                 self._worker_exited(event, now_s)
             case WorkerSuspected():
                 self._worker_suspected(event, now_s)
-            case Complained():
+            case FailureReported():
                 complained(state, event, now_s)
             case Progressed():
                 progressed(state, event.generation, event.published, {event.worker: event.step}, now_s)
             case NodeProgressed():
                 progressed(state, event.generation, event.published, event.steps, now_s)
-            case KeeperMissed():
+            case BackupMissed():
                 keeper_missed(state, event)
-            case KeeperRegained():
+            case BackupRegained():
                 keeper_regained(state, event)
-            case VerdictReached():
+            case RecoveryPlanned():
                 verdict_reached(state, as_of_node(event), now_s)
             case StateReceived():
                 if state.incident is not None and counts(state, event.worker, event.generation):
                     state.incident.learn_transfer(event, now_s)
-            case NodeVerdict():
+            case NodeRecoveryPlanned():
                 verdict_reached(state, event, now_s)
             case Resumed():
                 resumed(state, event.generation, {event.worker: event.step}, now_s)
@@ -215,7 +215,7 @@ class JobMachine:
                 script_failed(state, event, now_s)
             case ScriptEnded():
                 script_ended(state, event, now_s)
-            case UsageRefused():
+            case UsageRejected():
                 usage_refused(state, event, now_s)
             case WorkerFinished():
                 self._worker_finished(event, now_s)
@@ -223,13 +223,13 @@ class JobMachine:
                 take_request(state, event, now_s)
             case LeaveAnnounced():
                 leave_announced(state, event, now_s)
-            case LendReady():
+            case MigrationSourceReady():
                 lend_ready(state, event)
-            case MoveReady():
+            case MigrationTargetReady():
                 move_ready(state, event, now_s)
-            case FillEnded():
+            case BackfillEnded():
                 fill_ended(state, event)
-            case _ if isinstance(event, BorrowEvent):
+            case _ if isinstance(event, PreemptionEvent):
                 lender_answered(state, event, now_s)
             case SignalSeen():
                 signal_seen(state, event, now_s)
@@ -256,7 +256,7 @@ class JobMachine:
         """Nodes whose agents have not come back since this controller took the job up."""
         return frozenset(self.state.absent)
 
-    def to_give_back(self) -> list[GiveBack]:
+    def to_give_back(self) -> list[ReturnMachine]:
         """Machines that were borrowed, once the job has ended."""
         return to_give_back(self.state)
 
@@ -274,7 +274,7 @@ class JobMachine:
 
     # ---- nodes and workers ----------------------------------------------------------------------
 
-    def _worker_parked(self, event: WorkerParked) -> None:
+    def _worker_parked(self, event: WorkerIdle) -> None:
         worker = self.state.members.workers.get(event.worker)
         if worker is None or worker.standing not in (Standing.STARTING, Standing.PARKED):
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from keepstep.core.events import Complained, NodeVerdict
+from keepstep.core.events import FailureReported, NodeRecoveryPlanned
 from keepstep.core.job.startup import restart_world
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import complaint_wait_s
@@ -42,7 +42,7 @@ def learn_published(state: JobState, worker: int, published: int) -> None:
         state.persist("note", {"about": "setup_over", "generation": state.newest.number})
 
 
-def complained(state: JobState, event: Complained, now_s: float) -> None:
+def complained(state: JobState, event: FailureReported, now_s: float) -> None:
     worker = state.members.workers.get(event.worker)
     if worker is None or not state.is_member(event.worker) or state.newest is None:
         return
@@ -92,7 +92,7 @@ def _see_it_over(state: JobState, incident: Incident, now_s: float) -> None:
         _training_goes_on(state, state.published, now_s)
 
 
-def verdict_reached(state: JobState, event: NodeVerdict, now_s: float) -> None:
+def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -> None:
     """What members of the newest generation were told, all of them the same; others do not count."""
     newest = state.newest
     told = _members_among(state, event.connected_s)

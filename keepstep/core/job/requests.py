@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from keepstep.core.events import DrainRequested, FillAdded, FillRemoved, MoveRequested, UndrainRequested
+from keepstep.core.events import (
+    BackfillAdded,
+    BackfillRemoved,
+    DrainRequested,
+    MigrationRequested,
+    UndrainRequested,
+)
 from keepstep.core.scheduling.backfill import fill_added, fill_refusal, fill_removed
 from keepstep.core.scheduling.migration import (
     drain_refusal,
@@ -14,32 +20,32 @@ from keepstep.core.scheduling.migration import (
 )
 from keepstep.core.state.job_state import JobState
 
-Request = MoveRequested | DrainRequested | UndrainRequested | FillAdded | FillRemoved
+Request = MigrationRequested | DrainRequested | UndrainRequested | BackfillAdded | BackfillRemoved
 
 
 def refusal_of(state: JobState, request: Request) -> str | None:
     """Why a request cannot be met, for whoever asked; None when it can."""
     match request:
-        case MoveRequested():
+        case MigrationRequested():
             return move_refusal(state, request.rank, request.to)
         case DrainRequested():
             return drain_refusal(state, request.node)
         case UndrainRequested():
             return undrain_refusal(state, request.node)
-        case FillAdded() | FillRemoved():
+        case BackfillAdded() | BackfillRemoved():
             return fill_refusal(state, request)
 
 
 def take_request(state: JobState, request: Request, now_s: float) -> None:
     """Carry it out; one that cannot be met any more is refused aloud."""
     match request:
-        case MoveRequested():
+        case MigrationRequested():
             move_requested(state, request, now_s)
         case DrainRequested():
             drain_requested(state, request, now_s)
         case UndrainRequested():
             undrain_requested(state, request, now_s)
-        case FillAdded():
+        case BackfillAdded():
             fill_added(state, request)
-        case FillRemoved():
+        case BackfillRemoved():
             fill_removed(state, request, now_s)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.core.detection.step_mismatch import diagnose_truncation
-from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRefused, WorkerFinished
+from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import learn_published
 from keepstep.core.process_status import exit_code_of, say_status
@@ -181,7 +181,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     state.ending = Ending(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
 
 
-def usage_refused(state: JobState, event: UsageRefused, now_s: float) -> None:
+def usage_refused(state: JobState, event: UsageRejected, now_s: float) -> None:
     """What cannot work in a rank cannot work at all; what a spare rehearses ends only the spare."""
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping:

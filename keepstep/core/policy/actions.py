@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.core.events import DrainRequested, MoveRequested, SignalSeen
+from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
 from keepstep.core.policy.engine import Decision, Place, Whereabouts, remember
 from keepstep.core.policy.rules import Act
 from keepstep.core.recovery.protection import unprotected
@@ -174,7 +174,7 @@ def _carry_out(state: JobState, decision: Decision, now_s: float) -> None:
         drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
     if decision.action is Act.MIGRATE and not whole:
         for rank in decision.ranks:
-            move_requested(state, MoveRequested(rank=rank, reason=reason, by=POLICY), now_s)
+            move_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
     for rank in lost:
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]

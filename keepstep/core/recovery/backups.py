@@ -5,11 +5,11 @@ Nothing is decided from it: training goes on. It does not know how records trave
 
 from __future__ import annotations
 
-from keepstep.core.events import KeeperMissed, KeeperRegained
+from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.state.job_state import JobState
 
 
-def keeper_missed(state: JobState, event: KeeperMissed) -> None:
+def keeper_missed(state: JobState, event: BackupMissed) -> None:
     """A rank went on without the word of another node that its record lies there."""
     if not state.is_member(event.worker) or event.worker in state.unkept:
         return
@@ -23,7 +23,7 @@ def keeper_missed(state: JobState, event: KeeperMissed) -> None:
         )
 
 
-def keeper_regained(state: JobState, event: KeeperRegained) -> None:
+def keeper_regained(state: JobState, event: BackupRegained) -> None:
     """Its records are acknowledged again."""
     if state.unkept.pop(event.worker, None) is not None and not unkept_ranks(state):
         state.say("the records of all ranks are held elsewhere again")

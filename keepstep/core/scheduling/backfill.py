@@ -10,18 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from keepstep.core.actions import EndFill, StartFill
-from keepstep.core.events import FillAdded, FillEnded, FillRemoved
+from keepstep.core.actions import StartBackfill, StopBackfill
+from keepstep.core.events import BackfillAdded, BackfillEnded, BackfillRemoved
 from keepstep.core.process_status import say_status
 from keepstep.core.state.backfill import MOST_WAITING, FillJob, FillStage
 from keepstep.core.state.job_state import JobState
 
 
-def fill_refusal(state: JobState, event: FillAdded | FillRemoved) -> str | None:
+def fill_refusal(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
     """Why a request about fill jobs cannot be met; None when it can."""
     if state.over is not None or state.ending is not None or state.stopping is not None or state.finishing:
         return "the job is ending: it takes no fill jobs any more"
-    if isinstance(event, FillAdded):
+    if isinstance(event, BackfillAdded):
         if state.config.observe:
             return "the job runs in observe mode, in which nothing is started for it"
         if len(state.fill.queued()) >= MOST_WAITING:
@@ -35,7 +35,7 @@ def fill_refusal(state: JobState, event: FillAdded | FillRemoved) -> str | None:
     return None
 
 
-def fill_added(state: JobState, event: FillAdded) -> None:
+def fill_added(state: JobState, event: BackfillAdded) -> None:
     if fill_refusal(state, event) is not None:
         return
     job = FillJob(
@@ -49,7 +49,7 @@ def fill_added(state: JobState, event: FillAdded) -> None:
     state.say(f"fill job {job.number} is queued: {' '.join(job.command)[:200]}")
 
 
-def fill_removed(state: JobState, event: FillRemoved, now_s: float) -> None:
+def fill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
     if fill_refusal(state, event) is not None:
         return
     job = state.fill.jobs[event.fill]
@@ -62,7 +62,7 @@ def fill_removed(state: JobState, event: FillRemoved, now_s: float) -> None:
         _evict(state, job, "it was removed", now_s)
 
 
-def fill_ended(state: JobState, event: FillEnded) -> None:
+def fill_ended(state: JobState, event: BackfillEnded) -> None:
     """Nothing of this run is left. Who was told to leave comes back, whatever its status; others are over."""
     job = state.fill.jobs.get(event.fill)
     if job is None or not job.on_slot or job.runs != event.run:
@@ -100,11 +100,11 @@ def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
                     f"fill job {job.number} was lost with the agent of {node}, it is {job.stage.value} again"
                 )
             elif job.stage is FillStage.LEAVING:
-                state.actions.append(EndFill(fill=job.number, run=job.runs, node=node))
+                state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=node))
     for number, run in known.items():
         own = state.fill.jobs.get(number)
         if own is None or not own.on_slot or (own.node, own.runs) != (node, run):
-            state.actions.append(EndFill(fill=number, run=run, node=node))
+            state.actions.append(StopBackfill(fill=number, run=run, node=node))
 
 
 def pursue_fill(state: JobState, now_s: float) -> None:
@@ -124,7 +124,7 @@ def pursue_fill(state: JobState, now_s: float) -> None:
         again = f", run {job.runs}" if job.runs > 1 else ""
         state.say(f"fill job {job.number} starts on slot {slot} of {node}{again}")
         state.actions.append(
-            StartFill(
+            StartBackfill(
                 fill=job.number,
                 run=job.runs,
                 node=node,
@@ -173,7 +173,7 @@ def _evict(state: JobState, job: FillJob, why: str, now_s: float) -> None:
     job.stage, job.leaving_since_s = FillStage.LEAVING, now_s
     _note(state, job)
     state.say(f"fill job {job.number} must leave slot {job.slot} of {job.node}: {why}")
-    state.actions.append(EndFill(fill=job.number, run=job.runs, node=job.node))
+    state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=job.node))
 
 
 def _idle_slots(state: JobState) -> list[tuple[str, int]]:

@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
-from keepstep.core.actions import Lend, Prepare
+from keepstep.core.actions import Prepare, ServeMigration
 from keepstep.core.events import (
     DrainRequested,
     LeaveAnnounced,
-    LendReady,
-    MoveReady,
-    MoveRequested,
+    MigrationRequested,
+    MigrationSourceReady,
+    MigrationTargetReady,
     UndrainRequested,
 )
 from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check
@@ -100,7 +100,7 @@ def forget_drain(state: JobState, node: str) -> None:
     state.policy_barred -= barred
 
 
-def move_requested(state: JobState, event: MoveRequested, now_s: float) -> None:
+def move_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
     refusal = move_refusal(state, event.rank, event.to)
     if refusal is not None:
         state.say(f"rank {event.rank} is not moved: {refusal}", "warning")
@@ -188,7 +188,7 @@ def _drop(state: JobState, rank: int, why: str) -> None:
 # ---- what source and target report ---------------------------------------------------------------------
 
 
-def lend_ready(state: JobState, event: LendReady) -> None:
+def lend_ready(state: JobState, event: MigrationSourceReady) -> None:
     """The source can be copied from: the target builds as the rank."""
     for move in state.moves.by_rank.values():
         if (move.source, move.target) == (event.worker, event.target) and move.stage is Stage.LENDING:
@@ -198,7 +198,7 @@ def lend_ready(state: JobState, event: LendReady) -> None:
             )
 
 
-def move_ready(state: JobState, event: MoveReady, now_s: float) -> None:
+def move_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
     """The target is built as the rank, and has copied its state once (or found that a step is too short)."""
     rank = state.moves.targets().get(event.worker)
     move = None if rank is None else state.moves.by_rank[rank]
@@ -320,7 +320,7 @@ def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
         state.say(
             f"rank {rank}: worker {target.number} on {target.node} is prepared to take over from worker {move.source}"
         )
-        state.actions.append(Lend(worker=move.source, target=target.number))
+        state.actions.append(ServeMigration(worker=move.source, target=target.number))
 
 
 def _usable(state: JobState, target: Worker) -> bool:

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from keepstep.core.actions import FindLender, GiveBack, TakeMachine
-from keepstep.core.events import BorrowEvent, LenderFound, MachineReturned, MachineTaken
+from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
+from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 from keepstep.core.state.nodes import UNDATED
 
 if TYPE_CHECKING:
@@ -100,22 +100,22 @@ def borrow(state: JobState, why: str, now_s: float) -> str:
         coming = Borrowing(number=len(state.borrowing.all) + 1, stage=BorrowStage.ASKED, why=why)
         _note(state, coming, now_s)
         state.say(f"a machine is borrowed: {why}", "warning")
-        state.actions.append(FindLender(number=coming.number))
+        state.actions.append(FindPreemptible(number=coming.number))
     return f"{coming.machine or 'a machine'} to be borrowed"
 
 
-def lender_answered(state: JobState, event: BorrowEvent, now_s: float) -> None:
+def lender_answered(state: JobState, event: PreemptionEvent, now_s: float) -> None:
     """What a step came to."""
     match event:
-        case LenderFound():
+        case PreemptibleFound():
             _found(state, event, now_s)
-        case MachineTaken():
+        case MachinePreempted():
             _taken(state, event, now_s)
         case MachineReturned():
             _returned(state, event, now_s)
 
 
-def _found(state: JobState, event: LenderFound, now_s: float) -> None:
+def _found(state: JobState, event: PreemptibleFound, now_s: float) -> None:
     one = state.borrowing.all.get(event.number)
     if one is None or one.stage is not BorrowStage.ASKED:
         return
@@ -131,11 +131,11 @@ def _found(state: JobState, event: LenderFound, now_s: float) -> None:
     else:
         state.say(f"{one.machine} is idle, and is borrowed")
     state.actions.append(
-        TakeMachine(number=one.number, machine=one.machine, lent_job=one.lent_job, node=one.node)
+        PreemptMachine(number=one.number, machine=one.machine, lent_job=one.lent_job, node=one.node)
     )
 
 
-def _taken(state: JobState, event: MachineTaken, now_s: float) -> None:
+def _taken(state: JobState, event: MachinePreempted, now_s: float) -> None:
     one = state.borrowing.all.get(event.number)
     if one is None or one.stage not in (BorrowStage.TAKING, BorrowStage.HERE):
         return
@@ -188,11 +188,11 @@ def pursue_borrowing(state: JobState, now_s: float) -> None:
             state.borrowing.all[one.number] = replace(one, since_s=now_s)
 
 
-def to_give_back(state: JobState) -> list[GiveBack]:
+def to_give_back(state: JobState) -> list[ReturnMachine]:
     """What the job still has of others when it ends."""
     held = (BorrowStage.TAKING, BorrowStage.HERE, BorrowStage.RETURNING)
     return [
-        GiveBack(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job)
+        ReturnMachine(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job)
         for one in state.borrowing.all.values()
         if one.stage in held
     ]
@@ -212,7 +212,7 @@ def _join_by_s(one: Borrowing) -> float | None:
 def _give_back(state: JobState, one: Borrowing, why: str, now_s: float) -> None:
     _note(state, replace(one, stage=BorrowStage.RETURNING, detail=why), now_s)
     state.say(f"{one.machine} is given back: {why}")
-    state.actions.append(GiveBack(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job))
+    state.actions.append(ReturnMachine(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job))
 
 
 def _note(state: JobState, one: Borrowing, now_s: float) -> None:

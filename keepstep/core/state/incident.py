@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.events import NodeVerdict, StateReceived
+from keepstep.core.events import NodeRecoveryPlanned, StateReceived
 from keepstep.core.types import Course, Generation
 
 
@@ -168,7 +168,7 @@ class Incident:
             calm = "moved" if self.cause == "migration" and generation.donors else "same_map"
             self.resolution = calm if self.cause in WITHOUT_LOSS else "rebuilt"
 
-    def learn_verdict(self, event: NodeVerdict, workers: Sequence[int], now_s: float) -> None:
+    def learn_verdict(self, event: NodeRecoveryPlanned, workers: Sequence[int], now_s: float) -> None:
         """`workers`: those of the event that count, at least one."""
         self.connect_s = max(self.connect_s, *map(event.connected_s.__getitem__, workers))
         self.vote_s = max(self.vote_s, *(event.voted_s.get(worker, 0.0) for worker in workers))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from keepstep.core.actions import Action, EndJob, KillWorker, Persist, Release, Say, StandBy, StartWorker
+from keepstep.core.actions import Action, EndJob, KillWorker, Log, Persist, Release, StandBy, StartWorker
 from keepstep.core.job.broadcast import Telling, news
 from keepstep.core.policy.engine import PolicyBook
 from keepstep.core.replicas.comparison import ComparisonState
@@ -273,7 +273,7 @@ class JobState:
     # ---- small moves ----------------------------------------------------------------------------
 
     def say(self, text: str, level: str = "info") -> None:
-        self.actions.append(Say(text=text, level=level))
+        self.actions.append(Log(text=text, level=level))
 
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
         self.actions.append(Persist(kind=kind, body=body))

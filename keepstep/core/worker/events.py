@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.core.types import Generation, Lineage, Verdict, Vote
+from keepstep.core.types import Generation, Lineage, RecoveryPlan, Vote
 
 # ---- events -------------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class ReceiveState:
     """Copy state from these workers (same shard, at the target), then say CopyCompleted."""
 
     sources: tuple[int, ...]
-    verdict: Verdict
+    verdict: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,14 +190,14 @@ class ServeState:
     """Serve copies to these workers from the step's boundary on."""
 
     targets: tuple[int, ...]
-    verdict: Verdict
+    verdict: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadCheckpoint:
     """No consistent live copy: load what the verdict names."""
 
-    verdict: Verdict
+    verdict: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

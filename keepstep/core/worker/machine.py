@@ -41,7 +41,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.core.types import Attempt, Checkpoint, Course, Generation, Lineage, Verdict, Vote
+from keepstep.core.types import Attempt, Checkpoint, Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
     BlockEnded,
@@ -182,7 +182,7 @@ class WorkerMachine(PlannedSwitch):
         self.lineage = Lineage()
         self.attempt: Attempt | None = None
         self._ahead: tuple[Generation, Lineage, Attempt, Lineage] | None = None
-        self.verdict: Verdict | None = None
+        self.verdict: RecoveryPlan | None = None
         self._votes: tuple[Vote, ...] = ()
         self._history: deque[tuple[WorkerPhase, WorkerEvent]] = deque(maxlen=HISTORY_LENGTH)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from keepstep.core.replicas.formatting import numbers
-from keepstep.core.types import Checkpoint, Course, Lineage, Verdict, Vote
+from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
 
 
-def verdict(votes: Sequence[Vote]) -> Verdict:
+def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
     """The newest step that every shard can reach, and what each member does to get there.
 
     `votes`: exactly one per member of the generation, in any order. Raises ValueError when there
@@ -27,7 +27,7 @@ def verdict(votes: Sequence[Vote]) -> Verdict:
         reference = newest_lineage(votes, step)
         courses = {vote.worker: course_towards(vote, step, reference) for vote in votes}
         if _every_shard_is_held(votes, courses):
-            return Verdict(
+            return RecoveryPlan(
                 target=step,
                 lineage=reference,
                 courses=courses,
@@ -35,7 +35,7 @@ def verdict(votes: Sequence[Vote]) -> Verdict:
                 reason=_explain_target(votes, step, courses),
             )
     checkpoint = _newest_checkpoint(votes)
-    return Verdict(
+    return RecoveryPlan(
         target=None,
         lineage=None,
         courses={vote.worker: Course.ROLLBACK for vote in votes},

@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.core.actions import FindLender, GiveBack, TakeMachine
-from keepstep.core.events import BorrowEvent, LenderFound, MachineReturned, MachineTaken
+from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
+from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 
 COMMAND_TIMEOUT_S = 10.0
 FREE_TIMEOUT_S = 60.0  # Slurm may give the job its own grace period
@@ -44,16 +44,16 @@ class Slurm:
     agent: Callable[[str], Sequence[str]]
     _tried: set[str] = field(default_factory=set, init=False)  # machines
 
-    async def carry_out(self, action: FindLender | TakeMachine | GiveBack) -> BorrowEvent:
+    async def carry_out(self, action: FindPreemptible | PreemptMachine | ReturnMachine) -> PreemptionEvent:
         """One step. Never raises: what goes wrong is part of the answer."""
         match action:
-            case FindLender():
+            case FindPreemptible():
                 try:
                     job, machine = await self._find()
                 except SlurmError as error:
-                    return LenderFound(number=action.number, detail=str(error))
-                return LenderFound(number=action.number, job=job, machine=machine)
-            case TakeMachine():
+                    return PreemptibleFound(number=action.number, detail=str(error))
+                return PreemptibleFound(number=action.number, job=job, machine=machine)
+            case PreemptMachine():
                 began_s, agent_job = time.monotonic(), ""
                 self._tried.add(action.machine)
                 try:
@@ -62,10 +62,10 @@ class Slurm:
                         await _run("scontrol", "requeuehold", action.lent_job)
                     await self._await_start(agent_job, FREE_TIMEOUT_S if action.lent_job else IDLE_TIMEOUT_S)
                 except SlurmError as error:
-                    return MachineTaken(number=action.number, agent_job=agent_job, detail=str(error))
+                    return MachinePreempted(number=action.number, agent_job=agent_job, detail=str(error))
                 seconds = time.monotonic() - began_s
-                return MachineTaken(number=action.number, agent_job=agent_job, seconds=seconds)
-            case GiveBack():
+                return MachinePreempted(number=action.number, agent_job=agent_job, seconds=seconds)
+            case ReturnMachine():
                 try:
                     # By its name: a controller that was restarted may never have heard its number.
                     await _run("scancel", "--full", "--me", "--name", self._name(action.number))
@@ -112,7 +112,7 @@ class Slurm:
                 return machine
         return ""
 
-    async def _queue_agent(self, action: TakeMachine) -> str:
+    async def _queue_agent(self, action: PreemptMachine) -> str:
         """The agent, as a job of its own that waits for that machine and wants all of it."""
         partition = ("--partition", self.own_partition) if self.own_partition else ()
         command = shlex.join(self.agent(action.node))

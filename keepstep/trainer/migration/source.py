@@ -11,7 +11,7 @@ import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
-from keepstep.core.events import LendReady
+from keepstep.core.events import MigrationSourceReady
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
@@ -75,7 +75,9 @@ class Lender:
             self._target, self._keys = target, Keys(target)
             self._held_step, self._forced, self._patience = None, False, PATIENT_STEPS
             self.active = True
-        session.link.send(LendReady(worker=session.worker, target=target, address=self._server.address))
+        session.link.send(
+            MigrationSourceReady(worker=session.worker, target=target, address=self._server.address)
+        )
 
     def _note(self, key: str, held: int | None) -> None:
         """The target's word, on the server's thread: the step whose state it holds; None: it never will in time."""

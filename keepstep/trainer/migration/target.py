@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 
 from keepstep.core.actions import Prepare
-from keepstep.core.events import MoveReady, StateReceived
+from keepstep.core.events import MigrationTargetReady, StateReceived
 from keepstep.core.timeouts import Workload
 from keepstep.core.types import Lineage
 from keepstep.core.worker.events import CopyStarted, StateAdopted
@@ -165,7 +165,7 @@ class Shadow:
             return
         self._told = fits
         session.link.send(
-            MoveReady(
+            MigrationTargetReady(
                 worker=session.worker,
                 rank=session.prepare.rank,
                 bytes=self._bytes,

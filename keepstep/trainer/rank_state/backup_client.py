@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from keepstep.core.events import KeeperMissed, KeeperRegained
+from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.errors import KeepstepError, WireError
 from keepstep.trainer.runtime.peer_client import Own, Route
 from keepstep.wire import chunks, framing
@@ -180,7 +180,7 @@ class Owner(Protocol):
 class Keeper:
     """Sends records and awaits their acknowledgement. Without a route every call returns at once.
 
-    `dial(route, own)` makes a connection; `tell` takes KeeperMissed and KeeperRegained.
+    `dial(route, own)` makes a connection; `tell` takes BackupMissed and BackupRegained.
     `spent_s`: what the newest step spent in here.
     """
 
@@ -344,7 +344,7 @@ class Keeper:
             if self._missed:
                 self._missed = ""
                 self._owner.say(f"this rank's records are kept by {route.node} again")
-                self._tell(KeeperRegained(worker=self._owner.worker))
+                self._tell(BackupRegained(worker=self._owner.worker))
             return
         if self._owner.interrupted:
             return  # the gate is over, whatever was kept
@@ -354,7 +354,7 @@ class Keeper:
         if not self._missed:
             self._missed = self._reason(route)
             self._owner.say(f"this rank's records are not kept elsewhere: {self._missed}")
-            self._tell(KeeperMissed(worker=self._owner.worker, reason=self._missed))
+            self._tell(BackupMissed(worker=self._owner.worker, reason=self._missed))
 
     def _reason(self, route: Route) -> str:
         if self._line is None:

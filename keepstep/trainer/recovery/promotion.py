@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.core.worker.events import CopyStarted
 from keepstep.errors import UsageError
 from keepstep.trainer.data.samplers import set_sampler_rank
@@ -25,7 +25,7 @@ from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state.tensors import storage_key
-from keepstep.wire.messages import WHOLE, JournalKept
+from keepstep.wire.messages import WHOLE, ReplayLogStored
 from keepstep.wire.shared_memory import Phase
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def tell_journal(session: Session, *, whole: bool = False) -> None:
     journal.whole, journal.groups = whole, [group.key for group in session.groups]
     journal.parameters = _names_of_parameters(session)
     data = journal.to_bytes()
-    session.link.send(JournalKept(worker=session.worker, rank=session.rank, data=data, whole=whole))
+    session.link.send(ReplayLogStored(worker=session.worker, rank=session.rank, data=data, whole=whole))
     if whole:
         session.groups.journal = None
 
@@ -105,7 +105,7 @@ class Promotion:
             exit_if_child_read_rank(session)
             session.page.enter(Phase.PARKED)
             held = session.spare_check.held_bytes()
-            session.link.send(WorkerParked(worker=session.worker, readiness="hot", held_bytes=held))
+            session.link.send(WorkerIdle(worker=session.worker, readiness="hot", held_bytes=held))
         generation = session.await_rank(symmetric=False)
         if generation is None:
             priority.step_back()

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from keepstep.core.events import RecoveryInexact, Resumed, StateReceived, VerdictReached
+from keepstep.core.events import RecoveryInexact, RecoveryPlanned, Resumed, StateReceived
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
@@ -289,7 +289,7 @@ class Recovery:
             return
         session.resumption_due = True
         session.link.send(
-            VerdictReached(
+            RecoveryPlanned(
                 worker=session.worker,
                 generation=generation.number,
                 target=verdict.target,

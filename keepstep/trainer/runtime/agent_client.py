@@ -23,12 +23,12 @@ from keepstep.wire import codec, framing
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     TOLD_AGAIN,
+    ExitReasonReceived,
     Fenced,
     Fetch,
     Fetched,
     Hello,
-    JournalKept,
-    LastWordHeard,
+    ReplayLogStored,
     Welcome,
 )
 
@@ -38,7 +38,7 @@ LAST_BACKOFF_S = 1.0
 LAST_WORD_TIMEOUT_S = 10.0
 # The newest of each kind is told again to an agent that comes back: whether the one before it had passed it
 # on cannot be known. All of them may be heard twice. Nothing else is kept, so the box is bounded.
-_TOLD_AGAIN = (JournalKept, *TOLD_AGAIN)
+_TOLD_AGAIN = (ReplayLogStored, *TOLD_AGAIN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,11 +210,11 @@ class Link:
             pass
 
     def _hear(self, message: Any) -> None:
-        if not isinstance(message, (Fetched, LastWordHeard)):
+        if not isinstance(message, (Fetched, ExitReasonReceived)):
             self._on_message(message)
             return
         with self._answered:
-            if isinstance(message, LastWordHeard):
+            if isinstance(message, ExitReasonReceived):
                 self._last_words += 1
                 self._answered.notify_all()
             elif message.request in self._unanswered:  # asked twice, it may be answered twice

@@ -14,8 +14,16 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from keepstep.core.actions import Announce, CheckSpare, Lend, Prepare, Release, SetProtected, StandBy
-from keepstep.core.events import Complained, KeepPerRank
+from keepstep.core.actions import (
+    Announce,
+    CheckSpare,
+    Prepare,
+    Release,
+    ServeMigration,
+    SetProtected,
+    StandBy,
+)
+from keepstep.core.events import FailureReported, KeepPerRank
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import (
     ApplyUpdate,
@@ -278,7 +286,7 @@ class Session:
 
     def _complain(self, generation: int, reason: str) -> None:
         self.link.send(
-            Complained(
+            FailureReported(
                 worker=self.worker,
                 generation=generation,
                 reason=reason,
@@ -342,7 +350,7 @@ class Session:
             case DumpStacks():
                 if self.ends is not None:
                     self.ends.dump_stacks()
-            case Lend(target=target):
+            case ServeMigration(target=target):
                 self.lender.begin(target)
             case Prepare():
                 with self.lock:

@@ -11,7 +11,7 @@ import traceback
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, TextIO
 
-from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRefused, WorkerFinished
+from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
 from keepstep.trainer.cuda.nccl import NcclFabric
@@ -148,7 +148,7 @@ class Ends:
         sys.stderr.write(f"{REFUSED}{text}\n")
         sys.stderr.flush()
         sys.stdout.flush()
-        self._session.link.deliver(UsageRefused(worker=self._session.worker, message=text))
+        self._session.link.deliver(UsageRejected(worker=self._session.worker, message=text))
         self._session.end_now(EXIT_USAGE)
 
     def _ended_early(self) -> None:

@@ -16,7 +16,7 @@ import time
 from typing import NoReturn
 
 from keepstep.core.actions import Announce, Prepare, Release
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
@@ -64,7 +64,7 @@ class _RankWaiter:
                 match codec.decode(frame):
                     case Welcome(orphan_timeout_s=timeout_s):
                         self._welcomed, self._orphan_timeout_s = True, timeout_s
-                        parked = WorkerParked(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
+                        parked = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
                         framing.send_frame(agent, codec.encode(parked))
                         agent.settimeout(None)
                     case Announce(generation=generation) if worker in generation.members:

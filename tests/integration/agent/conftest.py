@@ -17,7 +17,7 @@ from websockets.asyncio.server import ServerConnection, serve
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.core.actions import Announce, StartWorker
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec
@@ -139,7 +139,7 @@ class Node:
             await self.send(StartWorker(worker=worker, node="node-a", slot=worker, reason="test"))
         if parked:
             for worker in workers:
-                await self.event(WorkerParked, worker=worker)
+                await self.event(WorkerIdle, worker=worker)
 
     async def announce(self, number: int, *ranks: int, **fields: Any) -> None:
         await self.send(

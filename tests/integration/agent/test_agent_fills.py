@@ -13,8 +13,8 @@ from typing import Any
 
 from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import cleanup, procfs
-from keepstep.core.actions import EndFill, StartFill
-from keepstep.core.events import FillEnded
+from keepstep.core.actions import StartBackfill, StopBackfill
+from keepstep.core.events import BackfillEnded
 from keepstep.wire.messages import Stop
 from tests.unit.monitor.sources.test_nvml import compile_library
 
@@ -32,9 +32,9 @@ FAMILY = textwrap.dedent("""
 """)  # fmt: skip
 
 
-def fill(number: int, code: str, *, run: int = 1, resume: bool = False) -> StartFill:
+def fill(number: int, code: str, *, run: int = 1, resume: bool = False) -> StartBackfill:
     command = (sys.executable, "-u", "-c", code)
-    return StartFill(
+    return StartBackfill(
         fill=number, run=run, node="node-a", slot=2, command=command, directory="/", resume=resume
     )
 
@@ -61,12 +61,12 @@ def test_all_that_it_has_started_is_gone_before_it_counts_as_gone_and_the_grace_
             assert "'KEEPSTEP_RESUME': '1'" in shown and "'KEEPSTEP_SLOT': '2'" in shown
             assert n.token not in shown and "SOCKET" not in shown
             await n.send(
-                EndFill(fill=1, run=1, node="node-a")
+                StopBackfill(fill=1, run=1, node="node-a")
             )  # of its first run: nothing happens to this one
-            await n.event(FillEnded, fill=1, run=1)
+            await n.event(BackfillEnded, fill=1, run=1)
             assert not gone(daemon)
-            await n.send(EndFill(fill=1, run=2, node="node-a"))
-            ended = await n.event(FillEnded, fill=1, run=2)
+            await n.send(StopBackfill(fill=1, run=2, node="node-a"))
+            ended = await n.event(BackfillEnded, fill=1, run=2)
             assert ended.status == 3 and "saved" in log(n), "its child had its grace as well"
             assert gone(daemon), "a child in a session of its own was left"
 
@@ -82,8 +82,8 @@ def test_who_does_not_leave_is_killed_at_the_end_of_the_grace_and_not_before(nod
         async with node("pass", fill_grace_s=0.6) as n:
             await n.send(fill(1, stubborn))
             await n.until(lambda: "ready" in log(n), "it did not begin")
-            await n.send(EndFill(fill=1, run=1, node="node-a"))
-            ended = await n.event(FillEnded, fill=1)
+            await n.send(StopBackfill(fill=1, run=1, node="node-a"))
+            ended = await n.event(BackfillEnded, fill=1)
             assert ended.status == -signal.SIGKILL and ended.waited_s >= 0.6
 
     asyncio.run(story())
@@ -97,8 +97,8 @@ def test_a_stopped_one_is_not_waited_for(node: Any) -> None:
             pid = int(log(n).split()[1])
             os.kill(pid, signal.SIGSTOP)
             await n.until(lambda: procfs.stat(pid).state == "T", "not stopped")
-            await n.send(EndFill(fill=1, run=1, node="node-a"))
-            assert (await n.event(FillEnded, fill=1)).status == -signal.SIGKILL
+            await n.send(StopBackfill(fill=1, run=1, node="node-a"))
+            assert (await n.event(BackfillEnded, fill=1)).status == -signal.SIGKILL
 
     asyncio.run(story())
 
@@ -141,12 +141,12 @@ def test_its_own_end_and_a_command_that_cannot_be_run_are_told(node: Any) -> Non
     async def story() -> None:
         async with node("pass") as n:
             await n.send(fill(1, "raise SystemExit(7)"))
-            assert (await n.event(FillEnded, fill=1)).status == 7
-            missing = StartFill(
+            assert (await n.event(BackfillEnded, fill=1)).status == 7
+            missing = StartBackfill(
                 fill=2, run=1, node="node-a", slot=0, command=("/no/such/file",), directory=""
             )
             await n.send(missing)
-            ended = await n.event(FillEnded, fill=2)
+            ended = await n.event(BackfillEnded, fill=2)
             assert ended.status == 127 and "No such file" in ended.detail
 
     asyncio.run(story())

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.core.events import Complained, NodeProgressed, WorkerExited, WorkerSuspected
+from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
 from keepstep.core.job.validation import doubt
 from keepstep.wire import shared_memory
 
@@ -18,10 +18,10 @@ pytestmark = pytest.mark.integration
 LIE = """
 import worker_side
 from keepstep.core.events import (
-    Complained, FingerprintTaken, Resumed, StateDescribed, StateReceived, WorkerExited
+    FailureReported, FingerprintTaken, Resumed, StateDescribed, StateReceived, WorkerExited
 )
 from keepstep.core.types import StatePart
-from keepstep.wire.messages import JournalKept
+from keepstep.wire.messages import ReplayLogStored
 c = worker_side.park()
 c.receive()
 c.send({lie})
@@ -32,12 +32,12 @@ PART = 'part="parameters", identity="p", tensors=1'
 DESCRIBED = 'worker=1, rank=1, step=2, shard="s", place="a whole copy"'
 
 LIES = {
-    'Complained(worker=0, generation=0, reason="of another")': "worker 1 speaks for worker 0",
-    'Complained(worker=1, generation=7, reason="")': "generation 7 was never announced, the newest is 0",
-    'Complained(worker=1, generation=0, reason="", step=-1)': "step cannot be -1",
+    'FailureReported(worker=0, generation=0, reason="of another")': "worker 1 speaks for worker 0",
+    'FailureReported(worker=1, generation=7, reason="")': "generation 7 was never announced, the newest is 0",
+    'FailureReported(worker=1, generation=0, reason="", step=-1)': "step cannot be -1",
     'FingerprintTaken(worker=1, rank=2, step=1, shard="", digest="")': "there is no rank 2 in a world of 2",
     'FingerprintTaken(worker=1, rank=0, step=1, shard="", digest="")': "plays rank 1 and speaks for rank 0",
-    'JournalKept(worker=1, rank=0, data=b"")': "plays rank 1 and speaks for rank 0",
+    'ReplayLogStored(worker=1, rank=0, data=b"")': "plays rank 1 and speaks for rank 0",
     "StateReceived(worker=1, generation=0, transfer_s=0.1, bytes=-4, sources=())": "bytes cannot be -4",
     "Resumed(worker=1, generation=0, step=1 << 60)": "step cannot be 1152921504606846976",
     f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=1 << 60),))": "'parameters' cannot be 1152921504606846976",
@@ -61,7 +61,7 @@ def test_a_lie_is_refused_and_said(node: Any, lie: str, said: str) -> None:
 
 def test_a_spare_cannot_speak_for_a_rank_that_it_never_played(node: Any) -> None:
     """Worker 0 tells the journal of its rank; the spare's would take its place, and go to whoever takes the rank."""
-    tell = 'JournalKept(worker=worker_side.WORKER, rank=0, data=b"of worker %d" % worker_side.WORKER)'
+    tell = 'ReplayLogStored(worker=worker_side.WORKER, rank=0, data=b"of worker %d" % worker_side.WORKER)'
 
     async def story() -> None:
         async with node(LIE.format(lie=tell), world_size=1) as n:
@@ -124,11 +124,11 @@ def test_the_death_of_a_worker_whose_page_is_rubbish_is_told(node: Any) -> None:
 
 def test_the_truth_is_passed_on(node: Any) -> None:
     async def story() -> None:
-        truth = 'Complained(worker=worker_side.WORKER, generation=0, reason="a peer is gone", step=3)'
+        truth = 'FailureReported(worker=worker_side.WORKER, generation=0, reason="a peer is gone", step=3)'
         async with node(LIE.format(lie=truth), world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
-            await n.event(Complained, worker=0, reason="a peer is gone")
-            await n.event(Complained, worker=1, reason="a peer is gone")
+            await n.event(FailureReported, worker=0, reason="a peer is gone")
+            await n.event(FailureReported, worker=1, reason="a peer is gone")
 
     asyncio.run(story())

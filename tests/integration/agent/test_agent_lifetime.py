@@ -15,7 +15,7 @@ import pytest
 
 from keepstep.agent.workers import cleanup
 from keepstep.core.actions import StartWorker
-from keepstep.core.events import Complained, WorkerExited, WorkerParked
+from keepstep.core.events import FailureReported, WorkerExited, WorkerIdle
 from keepstep.errors import ProtectionError, UsageError
 
 pytestmark = pytest.mark.integration
@@ -48,10 +48,10 @@ def test_evidence_waits_for_a_controller_that_comes_back(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.core.actions import StartWorker
-from keepstep.core.events import Complained
+from keepstep.core.events import FailureReported
 c = worker_side.park()
 while c.receive():
-    c.send(Complained(worker=worker_side.WORKER, generation=0, reason="nobody answers"))"""
+    c.send(FailureReported(worker=worker_side.WORKER, generation=0, reason="nobody answers"))"""
 
     async def story() -> None:
         async with node(code) as n:
@@ -68,7 +68,7 @@ while c.receive():
                 "its end was still to be told"
             )
             await n.announce(0, 1, 2)
-            await n.event(Complained, worker=1)
+            await n.event(FailureReported, worker=1)
             assert not gone(pids[1]), "training goes on without a controller"
 
     asyncio.run(story())
@@ -109,7 +109,7 @@ async def launched(n: Any, tmp_path: Path, how: str) -> tuple[subprocess.Popen[b
     process = subprocess.Popen(command)
     await n.until(lambda: "node-b" in n._connections, "the launcher does not connect")
     await n.send(StartWorker(worker=8, node="node-b", slot=0, reason="test"))
-    await n.event(WorkerParked, worker=8)
+    await n.event(WorkerIdle, worker=8)
     words = (tmp_path / "other" / "logs" / "worker-8.stdout").read_text().split()
     return process, [int(word) for word in words]
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keepstep.core.actions import KillWorker, StartWorker
-from keepstep.core.events import Complained, UsageRefused, WorkerExited, WorkerParked
+from keepstep.core.events import FailureReported, UsageRejected, WorkerExited, WorkerIdle
 from keepstep.wire.messages import Stop
 
 pytestmark = pytest.mark.integration
@@ -39,7 +39,7 @@ def test_a_worker_finds_its_environment_and_parks(node: Any) -> None:
     async def story() -> None:
         async with node(code, args=("-u", "-c", code, "one")) as n:
             await n.start(3)
-            parked = await n.event(WorkerParked, worker=3)
+            parked = await n.event(WorkerIdle, worker=3)
             assert parked.readiness == "warm"
             env = eval(n.log(3))
             assert env["KEEPSTEP_WORKER"] == "3" and env["KEEPSTEP_SLOT"] == env["LOCAL_RANK"] == "3"
@@ -105,7 +105,7 @@ def test_a_command_that_cannot_run_is_one_clear_line(node: Any) -> None:
     async def story() -> None:
         async with node("", script="/no/such/program", args=()) as n:
             await n.start(0, parked=False)
-            refused = await n.event(UsageRefused, worker=0)
+            refused = await n.event(UsageRejected, worker=0)
             assert "/no/such/program" in refused.message and "No such file" in refused.message
             assert (await n.event(WorkerExited, worker=0)).status == 127
 
@@ -182,19 +182,19 @@ def test_a_hard_stop_does_not_wait_for_the_grace(node: Any) -> None:
 def test_complaints_carry_the_newest_published_step_of_the_node(node: Any) -> None:
     code = """
 import worker_side
-from keepstep.core.events import Complained
+from keepstep.core.events import FailureReported
 p = worker_side.page(); p.published = 5 * worker_side.WORKER
 c = worker_side.park()
 if worker_side.WORKER == 0:
     c.receive()
-    c.send(Complained(worker=0, generation=0, reason="gone"))
+    c.send(FailureReported(worker=0, generation=0, reason="gone"))
 while c.receive(): pass"""
 
     async def story() -> None:
         async with node(code) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1)
-            assert (await n.event(Complained, worker=0)).published == 5
+            assert (await n.event(FailureReported, worker=0)).published == 5
 
     asyncio.run(story())
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep.core.actions import Release, StandBy
-from keepstep.core.events import ScriptFailed, WorkerExited, WorkerParked
+from keepstep.core.events import ScriptFailed, WorkerExited, WorkerIdle
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 
@@ -53,10 +53,10 @@ def test_why_a_worker_ends_is_told_before_its_end(node: Any) -> None:
     code = """
 import os, worker_side
 from keepstep.core.events import ScriptFailed
-from keepstep.wire.messages import LastWordHeard
+from keepstep.wire.messages import ExitReasonReceived
 c = worker_side.park()
 c.send(ScriptFailed(worker=worker_side.WORKER, summary="CUDA error", traceback=""))
-c.expect(LastWordHeard)
+c.expect(ExitReasonReceived)
 os._exit(79)
 """
 
@@ -67,7 +67,7 @@ os._exit(79)
                 await n.event(WorkerExited, worker=worker)
             for worker in range(6):
                 told = [type(event) for event in n.events if getattr(event, "worker", None) == worker]
-                assert told == [WorkerParked, ScriptFailed, WorkerExited]
+                assert told == [WorkerIdle, ScriptFailed, WorkerExited]
 
     asyncio.run(story())
 
@@ -91,7 +91,7 @@ def test_an_announcement_waits_for_a_member_that_is_not_there_yet(node: Any) -> 
         async with node(code) as n:
             await n.start(0, 1, parked=False)
             await n.announce(0, 0, 1)
-            await n.event(WorkerParked, worker=1)
+            await n.event(WorkerIdle, worker=1)
             await heard(n, 1, "Announce 0")
 
     asyncio.run(story())
@@ -114,7 +114,7 @@ if worker_side.WORKER == 1:
             await n.start(0, 1, 2, parked=False)
             await n.announce(0, 0, 1)
             await n.announce(1, 0, 2)
-            await n.event(WorkerParked, worker=1)
+            await n.event(WorkerIdle, worker=1)
             await heard(n, 1, "Fenced None", "Fenced ")
 
     asyncio.run(story())
@@ -166,7 +166,7 @@ while c.receive(): pass
 def test_the_record_of_a_killed_rank_is_found_by_its_lineage_in_its_page(node: Any) -> None:
     code = """
 import worker_side
-from keepstep.wire.messages import Fetch, Fetched, JournalKept
+from keepstep.wire.messages import Fetch, Fetched, ReplayLogStored
 c = worker_side.park()
 c.receive()
 if worker_side.WORKER == 0:
@@ -174,7 +174,7 @@ if worker_side.WORKER == 0:
     p.write_record("gate", 4, "a" * 32, b"gate of 4")
     p.write_record("start", 4, "a" * 32, b"start of 4")
     p.write_record("gate", 5, "b" * 32, b"gate of 5")
-    c.send(JournalKept(worker=0, rank=0, data=b"heard"))
+    c.send(ReplayLogStored(worker=0, rank=0, data=b"heard"))
     print("ready")
 while (m := c.receive()) and worker_side.WORKER == 0: pass
 for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("record", 0, "c" * 32),
@@ -257,7 +257,7 @@ def test_a_process_outside_the_worker_may_not_speak_for_it_in_spite_of_the_token
     [
         "c.sock.sendall(b'\\xff\\xff\\xff\\xff')",  # a frame of 4 GiB
         "c.sock.sendall(b'\\x00\\x00\\x00\\x05' + b'{nope')",
-        "c.send(WorkerParked(worker=1, readiness='warm'))",  # speaks for another
+        "c.send(WorkerIdle(worker=1, readiness='warm'))",  # speaks for another
         "c.send(worker_side.Hello(version=1, token='', worker=0, pid=1, role='store'))",
     ],
 )
@@ -266,7 +266,7 @@ def test_a_worker_that_breaks_the_protocol_loses_its_connection_and_nothing_else
 ) -> None:
     code = f"""
 import worker_side
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 if worker_side.WORKER == 0:
     c = worker_side.park()
     {junk}
@@ -277,7 +277,7 @@ worker_side.park().receive()"""
         async with node(code) as n:
             await n.start(0, 1)
             await n.until(lambda: n.log(0) == "None\n", "the connection lives on")
-            parked = [e.worker for e in n.events if isinstance(e, WorkerParked)]
+            parked = [e.worker for e in n.events if isinstance(e, WorkerIdle)]
             assert parked.count(1) == 1
 
     asyncio.run(story())

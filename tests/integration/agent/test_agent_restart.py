@@ -20,7 +20,7 @@ from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers import cleanup
 from keepstep.controller.agents.connection import LATER
 from keepstep.core.actions import KillWorker, StartWorker
-from keepstep.core.events import Resumed, WorkerExited, WorkerParked
+from keepstep.core.events import Resumed, WorkerExited, WorkerIdle
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.wire.messages import PROTOCOL_VERSION
 from tests.integration.agent.test_agent_lifetime import LAUNCHER, PARK, gone
@@ -30,16 +30,16 @@ pytestmark = pytest.mark.integration
 # Trains on without its agent and says Hello again, as the trainer does. Worker 9 ends by itself meanwhile.
 RETURNING = """
 import os, time, worker_side
-from keepstep.wire.messages import Fetch, JournalKept, Welcome
-from keepstep.core.events import WorkerParked
+from keepstep.wire.messages import Fetch, ReplayLogStored, Welcome
+from keepstep.core.events import WorkerIdle
 W, LINEAGE = worker_side.WORKER, "0123456789abcdef" * 2
 page = worker_side.page()
 c = worker_side.Connection()
 c.expect(Welcome)
 page.write_record("start", 7, LINEAGE, b"what only this rank knows")
 page.step = 7
-c.send(JournalKept(worker=W, rank=W - 7, data=b"said in setup"))
-c.send(WorkerParked(worker=W, readiness="warm"))
+c.send(ReplayLogStored(worker=W, rank=W - 7, data=b"said in setup"))
+c.send(WorkerIdle(worker=W, readiness="warm"))
 while True:
     try:
         while c.receive(): pass
@@ -53,7 +53,7 @@ while True:
             c.expect(Welcome)
             break
         except (OSError, AssertionError): time.sleep(0.05)
-    c.send(WorkerParked(worker=W, readiness="hot"))
+    c.send(WorkerIdle(worker=W, readiness="hot"))
     if W == 8:
         c.send(Fetch(request=1, what="record", rank=3, lineage=LINEAGE))
         c.send(Fetch(request=2, what="journal", rank=3))
@@ -119,7 +119,7 @@ def test_a_new_agent_adopts_the_living_and_reads_the_dead(node: Any, tmp_path: P
             await b.connected()
             for number in (8, 9, 10, 11):
                 await n.send(StartWorker(worker=number, node="node-b", slot=number - 8, reason="test"))
-                await n.event(WorkerParked, worker=number)
+                await n.event(WorkerIdle, worker=number)
             pids = b.pids()
             assert set(pids) == {8, 9, 10, 11}
             await n.announce(0, 7, 8, 9, 10, fresh=True)  # rank 3 is played by worker 10
@@ -134,7 +134,7 @@ def test_a_new_agent_adopts_the_living_and_reads_the_dead(node: Any, tmp_path: P
             assert hello.workers == (8, 11) and hello.pids == {8: pids[8], 11: pids[11]}
             assert hello.exited == {9: 5}, "its page says how it ended; of a signal nobody knows"
             for number in (8, 11):
-                await n.event(WorkerParked, worker=number, readiness="hot")
+                await n.event(WorkerIdle, worker=number, readiness="hot")
             # Rank 3's record lies in the page of a worker that this agent never started.
             log = b.run_dir / "logs" / "worker-8.stdout"
             wanted = "b'what only this rank knows'\nb'said in setup'\n"
@@ -156,7 +156,7 @@ def test_two_agents_never_look_after_the_same_workers(node: Any, tmp_path: Path)
         async with node(PARK) as n, second(n, tmp_path) as b:
             await b.connected()
             await n.send(StartWorker(worker=8, node="node-b", slot=0, reason="test"))
-            await n.event(WorkerParked, worker=8)
+            await n.event(WorkerIdle, worker=8)
             config = AgentConfig(
                 controller_url=n.url, token=n.token, node="node-b", slots=4, run_dir=b.run_dir
             )
@@ -184,7 +184,7 @@ def test_an_agent_that_leaves_its_workers_to_the_next_one_ends_nobody(node: Any)
             n.events.clear()
             n.agent = Agent(n.agent._config)
             n.running = asyncio.create_task(n.agent.run())
-            await n.event(WorkerParked, worker=8, readiness="hot")
+            await n.event(WorkerIdle, worker=8, readiness="hot")
             assert n.pid(8) == pid and n.hellos[-1].workers == (8,)
         assert gone(pid) and not n.page_dir.exists()
 
@@ -286,7 +286,7 @@ while (m := c.receive()):
             port = await n.vanish()
             n.events.clear()
             await n.listen(port)
-            await n.event(WorkerParked, worker=0, readiness="hot")
+            await n.event(WorkerIdle, worker=0, readiness="hot")
             await n.event(Resumed, worker=0, generation=2)
             assert not any(getattr(event, "generation", 2) == 1 for event in n.events), "old news"
 

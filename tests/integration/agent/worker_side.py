@@ -6,7 +6,7 @@ import os
 import socket
 from typing import Any
 
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Hello, StoreReply, StoreRequest, Welcome
 from keepstep.wire.shared_memory import Page
@@ -52,7 +52,7 @@ def park(readiness: str = "warm") -> Connection:
     """Say Hello, be welcome, and wait as a spare."""
     connection = Connection()
     connection.expect(Welcome)
-    connection.send(WorkerParked(worker=WORKER, readiness=readiness))
+    connection.send(WorkerIdle(worker=WORKER, readiness=readiness))
     return connection
 
 

@@ -20,7 +20,7 @@ from websockets.asyncio.server import ServerConnection, serve
 
 from keepstep.agent.workers import procfs
 from keepstep.core.actions import Announce, StartWorker
-from keepstep.core.events import WorkerParked
+from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
@@ -105,7 +105,7 @@ class Nodes:
                 await self.send(node, StartWorker(worker=number, node=node, slot=slot, reason="test"))
         for numbers in workers.values():
             for number in numbers:
-                await self.event(WorkerParked, worker=number)
+                await self.event(WorkerIdle, worker=number)
 
     async def announce(self, *ranks: int, lost: str = "", **fields: Any) -> Announce:
         """The next generation; each living node's records are kept by the one after it."""

@@ -15,9 +15,9 @@ from keepstep.agent.workers import procfs
 from keepstep.client.step_reports import compare, read_reports
 from keepstep.core.actions import Release
 from keepstep.core.events import (
-    Complained,
-    KeeperMissed,
-    KeeperRegained,
+    BackupMissed,
+    BackupRegained,
+    FailureReported,
     Resumed,
     StateReceived,
     WorkerFinished,
@@ -63,14 +63,14 @@ def test_the_record_of_a_killed_node_is_on_its_keeper_and_the_rank_goes_on_bit_f
             await n.announce(0, 1, fresh=True, store="a")
             with n.page(1) as page, n.page(0) as other:
                 await n.until(lambda: page.published > 8, "8 steps")
-                assert not any(isinstance(event, KeeperMissed) for event in n.events)
+                assert not any(isinstance(event, BackupMissed) for event in n.events)
                 # Whatever listens in a node's agent and workers does so at the node's own address.
                 for node, address in (("a", "0200007F"), ("b", "0300007F")):
                     pids = [pid for pid in n.pids(node) if not is_fork_server(pid)]
                     assert [listening(pid) for pid in pids] == [{address}] * 2
 
                 n.kill("b")
-                await n.event(Complained, worker=0)
+                await n.event(FailureReported, worker=0)
                 # Its newest record, as the file that a real loss would have taken with it still shows it.
                 newest = next(record for record in page.records() if record.kind == "gate")
                 question = PeerFetch(what="record", rank=1, lineage=newest.lineage)
@@ -105,13 +105,13 @@ def test_a_stopped_keeper_delays_one_step_and_its_rank_is_said_to_be_held_nowher
             with n.page(0) as page:
                 await n.until(lambda: page.step > 10, "10 steps")
                 n.agents["b"].send_signal(signal.SIGSTOP)
-                missed = await n.event(KeeperMissed, worker=0)
+                missed = await n.event(BackupMissed, worker=0)
                 assert missed.reason == "b did not acknowledge them within 0.2 s"
                 step = page.step
                 await n.until(lambda: page.step > step + 20, "steps without a keeper")
                 n.agents["b"].send_signal(signal.SIGCONT)
-                await n.event(KeeperRegained, worker=0)
-                assert [type(e) for e in n.events].count(KeeperMissed) == 1
+                await n.event(BackupRegained, worker=0)
+                assert [type(e) for e in n.events].count(BackupMissed) == 1
             await n.send("a", Release(workers=(0,)))
 
     asyncio.run(story())
@@ -134,8 +134,8 @@ def test_no_rank_passes_a_gate_before_the_records_of_all_are_kept(nodes: Any) ->
                     await asyncio.sleep(0.1)
                     stood_s, step = (stood_s + 0.1, step) if page.step == step else (0.0, page.step)
                 # Rank 0's own keeper has answered, but no rank passes a gate before all records are kept.
-                assert other.step == step and not any(isinstance(event, KeeperMissed) for event in n.events)
-                await n.event(KeeperMissed, worker=1)
+                assert other.step == step and not any(isinstance(event, BackupMissed) for event in n.events)
+                await n.event(BackupMissed, worker=1)
                 await n.until(lambda: page.step > step, "the step without a keeper")
                 n.agents["c"].send_signal(signal.SIGCONT)
             await n.send("a", Release(workers=(0, 1)))

@@ -16,7 +16,7 @@ from keepstep.agent.workers.environment import (
     forkserver_environment,
     worker_environment,
 )
-from keepstep.core.actions import StartFill
+from keepstep.core.actions import StartBackfill
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 
@@ -104,5 +104,5 @@ def test_all_workers_of_a_job_hash_strings_alike(monkeypatch: pytest.MonkeyPatch
 def test_a_fill_job_sees_its_slots_gpu_and_none_where_the_node_shows_none(
     setting: dict[str, str], seen: str
 ) -> None:
-    start = StartFill(fill=1, run=1, node="n", slot=1, command=("x",), directory="/")
+    start = StartBackfill(fill=1, run=1, node="n", slot=1, command=("x",), directory="/")
     assert fill_environment(start, mark="m", base=setting)["CUDA_VISIBLE_DEVICES"] == seen

@@ -17,13 +17,13 @@ from keepstep.core.actions import Persist
 from keepstep.core.events import (
     AgentJoined,
     Progressed,
+    RecoveryPlanned,
     Resumed,
     StateReceived,
     StopRequested,
     Ticked,
-    VerdictReached,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.ledger.incidents import IncidentBook
@@ -40,7 +40,7 @@ def run_dir(tmp_path: Path) -> Path:
     machine = JobMachine(JobConfig(world_size=2, spares=1, job="story"))
     events = [
         (0.0, AgentJoined(node="a", slots=3)),
-        *((1.0, WorkerParked(worker=number, readiness="warm")) for number in range(3)),
+        *((1.0, WorkerIdle(worker=number, readiness="warm")) for number in range(3)),
         (5.0, Ticked()),
         (6.0, Progressed(worker=0, generation=0, step=9, published=9)),
         (10.0, WorkerExited(worker=1, status=-9, step=9, published=9, first_evidence_s=9.75)),
@@ -48,7 +48,7 @@ def run_dir(tmp_path: Path) -> Path:
         *(
             (
                 11.0,
-                VerdictReached(
+                RecoveryPlanned(
                     worker=number,
                     generation=1,
                     target=9,

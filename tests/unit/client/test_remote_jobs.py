@@ -23,10 +23,10 @@ from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
 from keepstep.core.events import (
+    BackfillAdded,
+    BackfillRemoved,
     DrainRequested,
-    FillAdded,
-    FillRemoved,
-    MoveRequested,
+    MigrationRequested,
     StopRequested,
     UndrainRequested,
 )
@@ -217,11 +217,11 @@ def test_where_nobody_answers_it_is_one_line(
 
 # What changes something, and what the controller is to hear of it.
 CHANGES = {
-    "migrate --rank 1 --wait 0": MoveRequested(rank=1, reason="asked for by hand", by="me"),
+    "migrate --rank 1 --wait 0": MigrationRequested(rank=1, reason="asked for by hand", by="me"),
     "drain n --wait 0": DrainRequested(node="n", reason="asked for by hand", by="me"),
     "undrain n": UndrainRequested(node="n"),
-    "fill add --priority 2 -- a -b": FillAdded(command=("a", "-b"), directory="", priority=2, by="me"),
-    "fill remove 1": FillRemoved(fill=1),
+    "fill add --priority 2 -- a -b": BackfillAdded(command=("a", "-b"), directory="", priority=2, by="me"),
+    "fill remove 1": BackfillRemoved(fill=1),
 }
 
 

@@ -37,7 +37,7 @@ def test_an_entry_is_on_the_disk_before_the_actions_behind_it_are_done(tmp_path:
             evt.StopRequested: (
                 act.Persist(kind="incident", body={"number": 1}),
                 act.Persist(kind="generation", body={"number": 1}),
-                act.Say(text="now"),
+                act.Log(text="now"),
                 act.Persist(kind="end", body={}),
                 *END,
             )
@@ -65,8 +65,8 @@ def progress(step: int) -> evt.NodeProgressed:
 def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
-            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Say(text="went on")),
-            evt.PersistFailed: lambda event: [act.Say(text=event.reason, level="error")],
+            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Log(text="went on")),
+            evt.PersistFailed: lambda event: [act.Log(text=event.reason, level="error")],
             evt.StopRequested: (act.Persist(kind="end", body={}), *END),
         }
     )
@@ -122,10 +122,10 @@ def test_a_broken_machine_ends_the_job_and_stops_the_agents_at_once(tmp_path: Pa
     async def story(job: Job, running: asyncio.Task[int]) -> None:
         job.controller.incidents.on_change = lambda event, about: told.append((event, about))
         async with agent(job) as socket:
-            await socket.send(encode(evt.WorkerParked(worker=1, readiness="warm")))
+            await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             assert await heard(socket) == Stop(hard=True, exit_code=70, reason="internal error")
 
-    job, code = play(tmp_path, ScriptedMachine({evt.WorkerParked: break_down}), story)
+    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story)
     assert code == BROKEN.exit_code and job.said[-1][1] == "error"
     assert told == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
 
@@ -138,12 +138,12 @@ def test_whoever_comes_back_to_a_broken_controller_is_told_to_try_again_and_not_
     async def story(job: Job, running: asyncio.Task[int]) -> None:
         job.controller.incidents.on_change = lambda event, about: told.append((event, about))
         async with agent(job) as socket:
-            await socket.send(encode(evt.WorkerParked(worker=1, readiness="warm")))
+            await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             assert await running == BROKEN.exit_code
         with pytest.raises(ConnectionClosedError) as refused:  # the listener is still there
             async with agent(job):
                 pass
         assert refused.value.rcvd is not None and refused.value.rcvd.code == 1013
 
-    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerParked: break_down}), story, outlived=True)
+    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story, outlived=True)
     assert "the nodes go on alone" in job.said[-1][0] and not told, "it has not ended"

@@ -15,7 +15,7 @@ import pytest
 from keepstep.controller import failover as module
 from keepstep.controller.failover import Deputies, Succession, Superseded, one_of
 from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy
-from keepstep.core.failover.messages import KeepEntries
+from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
 from keepstep.ledger.store import Ledger
 from keepstep.wire.codec import encode, from_json
@@ -77,7 +77,7 @@ class Job:
         if name in self.away:
             return [Answer(request=1, ok=False, detail="away")]
         order = from_json(about["order"])
-        assert isinstance(order, KeepEntries) and len(about["entries"]) == len(order.hashes)
+        assert isinstance(order, AppendEntries) and len(about["entries"]) == len(order.hashes)
         kept = replace(self.nodes[name].keep(order), written=name not in self.full)
         return [Answer(request=1, ok=True, data=encode(kept))]
 

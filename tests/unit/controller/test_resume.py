@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.controller import resume
 from keepstep.core.actions import Announce, Persist, StartWorker
-from keepstep.core.events import AgentJoined, Ticked, WorkerParked
+from keepstep.core.events import AgentJoined, Ticked, WorkerIdle
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError
@@ -33,8 +33,8 @@ def run(tmp_path: Path) -> RunDirectory:
     resume.keep(run_dir, SPEC, "127.0.0.1", 7)
     machine = JobMachine(CONFIG)
     actions = machine.step(AgentJoined(node="n", slots=2), 1.0)
-    actions += machine.step(WorkerParked(worker=0, readiness="warm"), 2.0)
-    actions += machine.step(WorkerParked(worker=1, readiness="warm"), 3.0)
+    actions += machine.step(WorkerIdle(worker=0, readiness="warm"), 2.0)
+    actions += machine.step(WorkerIdle(worker=1, readiness="warm"), 3.0)
     assert sum(isinstance(action, StartWorker) for action in actions) == 2
     assert any(isinstance(action, Announce) for action in actions)
     with Ledger(run_dir.ledger) as ledger:

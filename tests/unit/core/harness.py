@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from keepstep.core.actions import Action, Announce, Persist, Say
+from keepstep.core.actions import Action, Announce, Log, Persist
 from keepstep.core.events import (
     AgentJoined,
-    Complained,
     Event,
+    FailureReported,
     Progressed,
+    RecoveryPlanned,
     Resumed,
     Ticked,
-    VerdictReached,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.types import Generation
@@ -54,7 +54,7 @@ class Job:
         return self.machine.state.newest
 
     def said(self) -> str:
-        return "\n".join(action.text for action in self.past if isinstance(action, Say))
+        return "\n".join(action.text for action in self.past if isinstance(action, Log))
 
     def persisted(self, kind: str) -> list[dict]:
         return [dict(a.body) for a in self.past if isinstance(a, Persist) and a.kind == kind]
@@ -76,7 +76,7 @@ def started(world_size: int = 3, spares: int = 1, slots: int | None = None, **co
     job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, **config)))
     job.tell(AgentJoined(node="here", slots=world_size + spares if slots is None else slots))
     for worker in range(world_size + spares):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     assert len(of(Announce, job.past)) == 1
     return job
 
@@ -90,12 +90,12 @@ def training(published: int = 5, **config) -> Job:
 
 def complain(job: Job, worker: int, generation: int | None = None, **more):
     number = job.generation.number if generation is None else generation
-    return job.tell(Complained(worker=worker, generation=number, reason="connection closed", **more))
+    return job.tell(FailureReported(worker=worker, generation=number, reason="connection closed", **more))
 
 
 def learn(job: Job, worker: int, target: int | None, course: str = "keep", **more):
     return job.tell(
-        VerdictReached(
+        RecoveryPlanned(
             worker=worker,
             generation=job.generation.number,
             target=target,

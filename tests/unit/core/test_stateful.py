@@ -11,16 +11,16 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
 from keepstep.core.events import (
     AgentJoined,
-    Complained,
+    FailureReported,
     Progressed,
+    RecoveryPlanned,
     Resumed,
     ScriptEnded,
     ScriptFailed,
     Ticked,
-    VerdictReached,
     WorkerExited,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -92,12 +92,12 @@ class AnyJob(RuleBasedStateMachine):
 
     @rule(worker=any_worker, hot=st.booleans())
     def parked(self, worker: int, hot: bool) -> None:
-        self.tell(WorkerParked(worker=worker, readiness="hot" if hot else "warm"))
+        self.tell(WorkerIdle(worker=worker, readiness="hot" if hot else "warm"))
 
     @rule(count=st.integers(1, 5))
     def all_park(self, count: int) -> None:
         for worker in sorted(self.started)[-count:]:
-            self.tell(WorkerParked(worker=worker, readiness="warm"))
+            self.tell(WorkerIdle(worker=worker, readiness="warm"))
 
     @rule(worker=any_worker, status=st.sampled_from([0, 1, -9, -11]), published=st.integers(0, 5))
     def exited(self, worker: int, status: int, published: int) -> None:
@@ -109,7 +109,7 @@ class AnyJob(RuleBasedStateMachine):
 
     @rule(worker=any_worker, generation=st.integers(0, 5))
     def complained(self, worker: int, generation: int) -> None:
-        self.tell(Complained(worker=worker, generation=generation, reason="closed"))
+        self.tell(FailureReported(worker=worker, generation=generation, reason="closed"))
 
     @rule(worker=any_worker, generation=st.integers(0, 5), step=st.integers(0, 5))
     def progressed(self, worker: int, generation: int, step: int) -> None:
@@ -118,7 +118,7 @@ class AnyJob(RuleBasedStateMachine):
     @rule(worker=any_worker, generation=st.integers(0, 5), goal=st.none() | st.integers(0, 5))
     def verdict(self, worker: int, generation: int, goal: int | None) -> None:
         self.tell(
-            VerdictReached(
+            RecoveryPlanned(
                 worker=worker,
                 generation=generation,
                 target=goal,

@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 
 from keepstep.core.actions import StartWorker
-from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerParked
+from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.launcher import status_view
 from keepstep.ledger.incidents import IncidentBook
@@ -26,7 +26,7 @@ def trained(nodes: int) -> Job:
     for number in range(nodes):
         job.tell(AgentJoined(node=f"n{number}", slots=SLOTS), after_s=0.0)
     for order in of(StartWorker, list(job.past)):
-        job.tell(WorkerParked(worker=order.worker, readiness="warm"), after_s=0.0)
+        job.tell(WorkerIdle(worker=order.worker, readiness="warm"), after_s=0.0)
     steps = dict.fromkeys(job.generation.ranks, 50) | {job.generation.ranks[-1]: 49}
     job.tell(NodeProgressed(node="n0", generation=0, published=49, steps=steps))
     return job

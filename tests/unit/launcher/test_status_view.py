@@ -10,7 +10,7 @@ from rich.console import Console
 
 from keepstep.cli.commands.status import _picture
 from keepstep.core.actions import StartWorker
-from keepstep.core.events import AgentJoined, Progressed, WorkerParked
+from keepstep.core.events import AgentJoined, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.launcher import status_view
 from keepstep.ledger.incidents import IncidentBook
@@ -26,9 +26,9 @@ def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
             AgentJoined(node=f"n{number}", slots=2, labels={"rack": f"r{number}", "node_rank": str(number)})
         )
     for action in of(StartWorker, list(job.past)):
-        job.tell(WorkerParked(worker=action.worker, readiness="warm", pid=4000 + action.worker))
+        job.tell(WorkerIdle(worker=action.worker, readiness="warm", pid=4000 + action.worker))
     for spare in job.machine.snapshot()["spares"]:
-        job.tell(WorkerParked(worker=spare["worker"], readiness="hot"))
+        job.tell(WorkerIdle(worker=spare["worker"], readiness="hot"))
     machine = job.machine
     return {**live_status({**machine.snapshot(), **changes}, IncidentBook(), mode="run", started_s=0.0)}
 
@@ -175,7 +175,7 @@ def test_a_job_that_waits_says_for_what_and_until_when() -> None:
     job.now_s = time.monotonic()
     job.tell(AgentJoined(node="a", slots=2))
     for worker in (0, 1):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.tell(Progressed(worker=0, generation=0, step=5, published=5))
     job.die(0)
     job.let_time_pass(1.0)

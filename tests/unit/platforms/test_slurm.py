@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.core.actions import FindLender, GiveBack, TakeMachine
-from keepstep.core.events import BorrowEvent, LenderFound, MachineReturned, MachineTaken
+from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
+from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 from keepstep.platforms.slurm import preemption
 from keepstep.platforms.slurm.preemption import Slurm
 
 RUNS = "11|n1|1|5|2026-01-01\n12|n2|1|5|2026-01-02\n13|n3|1|9|2026-01-03\n14|n[4-5]|2|1|2026-01-04\n"
-TAKE = TakeMachine(number=1, machine="n1", lent_job="11", node="borrowed-1")
+TAKE = PreemptMachine(number=1, machine="n1", lent_job="11", node="borrowed-1")
 
 
 class Commands:
@@ -58,8 +58,8 @@ def lender() -> Slurm:
     return Slurm(job="gpt", partition="scav", own_partition="", agent=lambda node: ["agent", node])
 
 
-def does(one: Slurm, *actions: FindLender | TakeMachine | GiveBack) -> list[BorrowEvent]:
-    async def all_of_them() -> list[BorrowEvent]:
+def does(one: Slurm, *actions: FindPreemptible | PreemptMachine | ReturnMachine) -> list[PreemptionEvent]:
+    async def all_of_them() -> list[PreemptionEvent]:
         return [await one.carry_out(action) for action in actions]
 
     return asyncio.run(all_of_them())
@@ -67,20 +67,20 @@ def does(one: Slurm, *actions: FindLender | TakeMachine | GiveBack) -> list[Borr
 
 def test_an_idle_machine_is_taken_before_anybody_is_sent_back(commands: Commands) -> None:
     commands.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle'")
-    idle = TakeMachine(number=1, machine="n7", lent_job="", node="borrowed-1")
-    found, taken, again = does(lender(), FindLender(number=1), idle, FindLender(number=2))
-    assert found == LenderFound(number=1, machine="n7")
-    assert isinstance(taken, MachineTaken) and (taken.agent_job, taken.detail) == ("77", "")
+    idle = PreemptMachine(number=1, machine="n7", lent_job="", node="borrowed-1")
+    found, taken, again = does(lender(), FindPreemptible(number=1), idle, FindPreemptible(number=2))
+    assert found == PreemptibleFound(number=1, machine="n7")
+    assert isinstance(taken, MachinePreempted) and (taken.agent_job, taken.detail) == ("77", "")
     assert not [call for call in commands.calls() if "requeuehold" in call]
-    assert again == LenderFound(number=2, job="12", machine="n2"), "it was tried once"
+    assert again == PreemptibleFound(number=2, job="12", machine="n2"), "it was tried once"
 
 
 def test_the_agent_is_queued_for_the_whole_machine_before_its_job_is_sent_back(commands: Commands) -> None:
     found, taken, back = does(
-        lender(), FindLender(number=1), TAKE, GiveBack(number=1, lent_job="11", agent_job="")
+        lender(), FindPreemptible(number=1), TAKE, ReturnMachine(number=1, lent_job="11", agent_job="")
     )
-    assert found == LenderFound(number=1, job="12", machine="n2"), "of the lowest priority, the youngest"
-    assert isinstance(taken, MachineTaken) and (taken.agent_job, taken.detail) == ("77", "")
+    assert found == PreemptibleFound(number=1, job="12", machine="n2"), "of the lowest priority, the youngest"
+    assert isinstance(taken, MachinePreempted) and (taken.agent_job, taken.detail) == ("77", "")
     calls = commands.calls()
     queued = next(index for index, call in enumerate(calls) if call.startswith("sbatch"))
     assert "--nodelist n1 --exclusive --mem 0" in calls[queued] and "exec agent borrowed-1" in calls[queued]
@@ -93,19 +93,19 @@ def test_a_job_that_would_not_be_queued_again_is_passed_over(commands: Commands)
     commands.does(
         "scontrol", 'case "$4" in 12) echo "Requeue=0 BatchFlag=1" ;; *) echo "Requeue=1 BatchFlag=1" ;; esac'
     )
-    assert does(lender(), FindLender(number=1)) == [LenderFound(number=1, job="11", machine="n1")]
+    assert does(lender(), FindPreemptible(number=1)) == [PreemptibleFound(number=1, job="11", machine="n1")]
     commands.does("scontrol", 'echo "Requeue=1 BatchFlag=0"')
-    [none] = does(lender(), FindLender(number=1))
-    assert isinstance(none, LenderFound) and not none.machine and "may be requeued" in none.detail
+    [none] = does(lender(), FindPreemptible(number=1))
+    assert isinstance(none, PreemptibleFound) and not none.machine and "may be requeued" in none.detail
 
 
 def test_a_refusal_is_told_and_only_a_job_that_is_held_needs_its_release(commands: Commands) -> None:
     refused = "echo 'error: Access/permission denied' >&2; exit 1"
-    back = GiveBack(number=1, lent_job="11", agent_job="77")
+    back = ReturnMachine(number=1, lent_job="11", agent_job="77")
     commands.does("scontrol", refused)
     [taken] = does(lender(), TAKE)
     detail = "scontrol requeuehold: error: Access/permission denied"
-    assert taken == MachineTaken(number=1, agent_job="77", detail=detail)
+    assert taken == MachinePreempted(number=1, agent_job="77", detail=detail)
     for shown, outcome in (
         ("echo Priority=9 JobState=RUNNING", ""),
         ("echo 'Invalid job id specified' >&2; exit 1", ""),
@@ -118,21 +118,21 @@ def test_a_refusal_is_told_and_only_a_job_that_is_held_needs_its_release(command
 @pytest.mark.parametrize(
     ("silent", "action"),
     [
-        ("sinfo", FindLender(number=1)),
-        ("squeue", FindLender(number=1)),
-        ("scontrol", FindLender(number=1)),
+        ("sinfo", FindPreemptible(number=1)),
+        ("squeue", FindPreemptible(number=1)),
+        ("scontrol", FindPreemptible(number=1)),
         ("sbatch", TAKE),
         ("scontrol", TAKE),
         ("squeue", TAKE),
-        ("scancel", GiveBack(number=1, lent_job="11", agent_job="77")),
-        ("scontrol", GiveBack(number=1, lent_job="11", agent_job="77")),
+        ("scancel", ReturnMachine(number=1, lent_job="11", agent_job="77")),
+        ("scontrol", ReturnMachine(number=1, lent_job="11", agent_job="77")),
     ],
 )
 def test_a_command_that_hangs_is_ended_and_said(
     commands: Commands,
     monkeypatch: pytest.MonkeyPatch,
     silent: str,
-    action: FindLender | TakeMachine | GiveBack,
+    action: FindPreemptible | PreemptMachine | ReturnMachine,
 ) -> None:
     monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 0.2)
     commands.does(silent, f"echo $$ > {commands.folder}/pid; exec sleep 60")
@@ -149,5 +149,5 @@ def test_an_agent_that_does_not_start_in_time_is_said_with_slurms_own_reason(
     monkeypatch.setattr(preemption, "FREE_TIMEOUT_S", 0.2)
     commands.does("squeue", "echo 'PENDING Priority'")
     [taken] = does(lender(), TAKE)
-    assert isinstance(taken, MachineTaken) and taken.agent_job == "77"
+    assert isinstance(taken, MachinePreempted) and taken.agent_job == "77"
     assert taken.detail == "the agent's job 77 did not start within 0.2 s: PENDING Priority"

@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keepstep.core.actions import Announce, KillWorker
-from keepstep.core.events import WorkerExited, WorkerParked, WorkerSuspected
-from keepstep.core.types import Course, Generation, Lineage, Verdict, Vote
+from keepstep.core.events import WorkerExited, WorkerIdle, WorkerSuspected
+from keepstep.core.types import Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import Fetched, Hello, StoreReply, Welcome
@@ -92,7 +92,9 @@ def test_events_actions_and_messages_are_all_known() -> None:
 
 def test_nested_values_come_back_as_their_own_types() -> None:
     vote = Vote(worker=3, rank=1, shard="s", held_shard=None, step=4, lineage=Lineage("ab", 4, (0, 0, 1, 1)))
-    verdict = Verdict(target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r")
+    verdict = RecoveryPlan(
+        target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r"
+    )
     again = decode(encode(verdict))
     assert again == verdict and again.courses[3] is Course.KEEP and isinstance(again.lineage.tail, tuple)
     assert decode(encode(vote)) == vote
@@ -100,7 +102,7 @@ def test_nested_values_come_back_as_their_own_types() -> None:
 
 def test_an_enum_member_is_told_from_its_text_only_by_the_annotation() -> None:
     raw = json.loads(
-        encode(Verdict(target=None, lineage=None, courses={1: Course.ROLL}, checkpoint=None, reason=""))
+        encode(RecoveryPlan(target=None, lineage=None, courses={1: Course.ROLL}, checkpoint=None, reason=""))
     )
     assert raw["courses"] == {"1": "roll"} and raw["type"] == "Verdict"
 
@@ -172,7 +174,7 @@ def test_a_number_that_is_not_finite_is_refused(number: str) -> None:
 
 def test_the_sender_finds_its_own_mistake() -> None:
     with pytest.raises(WireError, match=r"WorkerParked\.worker: expected a whole number"):
-        encode(WorkerParked(worker="1", readiness="warm"))  # type: ignore[arg-type]
+        encode(WorkerIdle(worker="1", readiness="warm"))  # type: ignore[arg-type]
     with pytest.raises(WireError, match="no message"):
         encode(object())
     with pytest.raises(WireError, match="not finite"):
@@ -215,7 +217,9 @@ def test_ten_thousand_random_inputs_give_a_message_or_a_wire_error() -> None:
             Welcome(job="j", world_size=4, record_bytes=4096, orphan_timeout_s=5.0, advertise="127.0.0.1")
         ),
         encode(Announce(generation=Generation(number=2, ranks=(0, 9), donors={4: 1}), reason="why")),
-        encode(Verdict(target=1, lineage=Lineage(), courses={1: Course.KEEP}, checkpoint=None, reason="")),
+        encode(
+            RecoveryPlan(target=1, lineage=Lineage(), courses={1: Course.KEEP}, checkpoint=None, reason="")
+        ),
         encode(WorkerSuspected(worker=1, reason="", evidence={"a": [1, {"b": None}]})),
     ]
     pieces = [

@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from keepstep.core.actions import Announce
-from keepstep.core.events import Complained, NodeProgressed, WorkerExited, WorkerSuspected
+from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
 from keepstep.core.job.validation import doubt
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
@@ -59,7 +59,7 @@ SEEDS: list[Any] = [
     WorkerExited(worker=1, status=-9, first_evidence_s=1.5),
     WorkerSuspected(worker=1, reason="r", evidence={"a": [1, {"b": None}]}),
     NodeProgressed(node="n", generation=1, published=2, steps={1: 2}),
-    Complained(worker=1, generation=2, reason="x"),
+    FailureReported(worker=1, generation=2, reason="x"),
 ]
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(1 << 70), 1 << 70) | st.floats() | st.text(max_size=8),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.core.events import Complained, WorkerExited
+from keepstep.core.events import FailureReported, WorkerExited
 from keepstep.wire.times import aged, placed
 
 
@@ -22,7 +22,7 @@ def test_nothing_is_seen_before_it_happens() -> None:
 
 
 def test_messages_without_a_moment_stay_as_they_are() -> None:
-    plain = Complained(worker=1, generation=0, reason="r")
+    plain = FailureReported(worker=1, generation=0, reason="r")
     unknown = WorkerExited(worker=1, status=0)
     for message in (plain, unknown):
         assert aged(message, 5.0) is message is placed(message, 5.0)

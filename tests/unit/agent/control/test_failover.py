@@ -11,7 +11,14 @@ import pytest
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.failover import ENTRIES, ESTATE, DeputyDesk
-from keepstep.core.failover.messages import Ballot, ControllerMoved, EntriesKept, KeepEntries, Voted, WhoLeads
+from keepstep.core.failover.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    ControllerMoved,
+    LeaderQuery,
+    RequestVote,
+    RequestVoteReply,
+)
 from keepstep.errors import WireError
 from keepstep.wire.codec import as_json, decode
 
@@ -22,7 +29,7 @@ def question(
     *hashes: str, after: int = 0, before: str = "", term: int = 1, seats: tuple[str, ...] = SEATS
 ) -> dict[str, Any]:
     """The controller's, with all that it has."""
-    order = KeepEntries(
+    order = AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=True
     )
     entries = [[after + n, 0, "note", "{}", "", name] for n, name in enumerate(hashes, 1)]
@@ -49,16 +56,16 @@ class Desk(DeputyDesk):
     async def host(self, folder: Path) -> None:
         self.hosted.append(folder)
 
-    def kept(self, *hashes: str, **more: Any) -> EntriesKept:
+    def kept(self, *hashes: str, **more: Any) -> AppendEntriesReply:
         """What it answers to an order of a controller whose newest entry is the last of these."""
         found = decode(asyncio.run(self.keep(question(*hashes, **more))))
-        assert isinstance(found, EntriesKept)
+        assert isinstance(found, AppendEntriesReply)
         return found
 
     def votes(self, *, term: int = 2, seat: str = "b") -> bool:
-        ballot = Ballot(ledger="l", seat=seat, term=term, kept_term=1, length=9, trial=False)
+        ballot = RequestVote(ledger="l", seat=seat, term=term, kept_term=1, length=9, trial=False)
         answer = self.answer(ballot)
-        assert isinstance(answer, Voted)
+        assert isinstance(answer, RequestVoteReply)
         return answer.given
 
     @property
@@ -100,7 +107,7 @@ def test_a_line_that_was_half_written_is_asked_for_again(tmp_path: Path) -> None
     file = tmp_path / "deputy-a" / ENTRIES
     file.write_text(file.read_text()[:-5])
     desk = Desk(tmp_path)
-    assert desk.kept("3", after=2, before="2") == EntriesKept(ok=False, term=1, length=1, head="1")
+    assert desk.kept("3", after=2, before="2") == AppendEntriesReply(ok=False, term=1, length=1, head="1")
     assert desk.kept("2", "3", after=1, before="1").ok
     assert desk.written == ["1", "2", "3"]
 
@@ -162,13 +169,13 @@ def test_a_node_that_cannot_host_a_controller_says_so(tmp_path: Path) -> None:
 
 def test_where_the_controller_went_is_told_to_whoever_asks_and_to_the_next_agent(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
-    assert desk.answer(WhoLeads(job="j")).url == ""
+    assert desk.answer(LeaderQuery(job="j")).url == ""
     for term, url in ((3, "ws://three"), (2, "ws://two")):
         desk.answer(ControllerMoved(job="j", term=term, url=url))
     assert desk.seen == ["ws://three"], "the newest counts"
     for one in (desk, Desk(tmp_path)):
-        assert one.answer(WhoLeads(job="j")) == ControllerMoved(job="j", term=3, url="ws://three")
-        assert one.answer(WhoLeads(job="another")).url == ""
+        assert one.answer(LeaderQuery(job="j")) == ControllerMoved(job="j", term=3, url="ws://three")
+        assert one.answer(LeaderQuery(job="another")).url == ""
 
 
 def test_who_votes_for_another_while_its_own_votes_are_counted_is_not_elected(tmp_path: Path) -> None:
@@ -177,7 +184,7 @@ def test_who_votes_for_another_while_its_own_votes_are_counted_is_not_elected(tm
     desk.kept("1")
     desk.away = 60.0
 
-    async def granted(peer: str, ballot: Ballot) -> bool:
+    async def granted(peer: str, ballot: RequestVote) -> bool:
         assert desk.votes(term=ballot.term + 1)
         return True
 
@@ -197,7 +204,7 @@ def test_an_elected_node_lays_out_what_the_next_controller_needs(tmp_path: Path)
 
     desk = Desk(tmp_path)
 
-    async def granted(peer: str, ballot: Ballot) -> bool:
+    async def granted(peer: str, ballot: RequestVote) -> bool:
         return True
 
     desk._ask = granted  # type: ignore[method-assign]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from keepstep.agent.control.outbox import Outbox
-from keepstep.core.events import Complained, Event, NodeProgressed, NodeResumed, Resumed, WorkerExited
+from keepstep.core.events import Event, FailureReported, NodeProgressed, NodeResumed, Resumed, WorkerExited
 
 
 def progress(step: int, *workers: int, generation: int = 0) -> NodeProgressed:
@@ -41,7 +41,7 @@ def test_progress_of_an_older_generation_is_not_mixed_in() -> None:
 def test_exits_and_complaints_stay_when_the_box_is_full() -> None:
     outbox = Outbox(limit=4)
     exits = [WorkerExited(worker=w, status=1) for w in range(5)]
-    complaint = Complained(worker=1, generation=0, reason="gone")
+    complaint = FailureReported(worker=1, generation=0, reason="gone")
     outbox.put(progress(1, 7))
     outbox.put(Resumed(worker=0, generation=0, step=1))
     for event in [complaint, *exits]:

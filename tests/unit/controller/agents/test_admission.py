@@ -133,7 +133,7 @@ def test_a_name_belongs_to_one_agent_at_a_time(tmp_path: Path) -> None:
         (evt.NodeProgressed(node="m", generation=0, published=1, steps={}), "n speaks for m"),
         (evt.NodeProgressed(node="n", generation=0, published=1, steps={7: 1}), "worker 7 lives on m"),
         (evt.NodeResumed(node="n", generation=0, steps={4: 1, 5: -1}), "steps of worker 5 cannot be -1"),
-        (evt.Complained(worker=4, generation=3, reason=""), "generation 3 was never announced"),
+        (evt.FailureReported(worker=4, generation=3, reason=""), "generation 3 was never announced"),
         (
             evt.FingerprintTaken(worker=4, rank=2, step=1, shard="", digest=""),
             "there is no rank 2 in a world of 2",

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from keepstep.controller.agents.batching import FEW_AGENTS, Joining
 from keepstep.core.actions import Persist
-from keepstep.core.events import Event, NodeProgressed, NodeResumed, NodeVerdict, WorkerExited
+from keepstep.core.events import Event, NodeProgressed, NodeRecoveryPlanned, NodeResumed, WorkerExited
 
 DEAD = WorkerExited(worker=1, status=-9)
 
@@ -21,8 +21,8 @@ def steps(node: str, generation: int, published: int, **far: int) -> NodeProgres
     )
 
 
-def verdict(node: str, worker: int, course: str = "keep") -> NodeVerdict:
-    return NodeVerdict(
+def verdict(node: str, worker: int, course: str = "keep") -> NodeRecoveryPlanned:
+    return NodeRecoveryPlanned(
         node=node,
         generation=1,
         target=7,

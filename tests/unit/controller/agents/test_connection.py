@@ -99,7 +99,7 @@ def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declare
     # What was said before the machine knew of the return was meant for another agent, perhaps a dead one.
     machine = ScriptedMachine(
         {
-            evt.WorkerParked: (act.StartWorker(worker=7, node="n", slot=1, reason="r"),),
+            evt.WorkerIdle: (act.StartWorker(worker=7, node="n", slot=1, reason="r"),),
             evt.AgentJoined: lambda event: [
                 act.StartWorker(worker=8, node="n", slot=1, reason="r") for _ in event.workers
             ],
@@ -112,7 +112,7 @@ def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declare
         async with agent(job):
             pass
         await until(lambda: len(machine.told) == 2)
-        await job.controller._events.put(evt.WorkerParked(worker=1, readiness="warm"))
+        await job.controller._events.put(evt.WorkerIdle(worker=1, readiness="warm"))
         await until(lambda: len(machine.told) == 3)
         async with agent(job, AgentHello(**{**_fields(HELLO), "workers": (8,)})) as socket:
             assert (await heard(socket)).worker == 8
@@ -121,7 +121,7 @@ def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declare
 
     play(tmp_path, machine, story)
     assert [type(event) for event in machine.told[:4]] == [
-        *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerParked, evt.AgentJoined)
+        *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerIdle, evt.AgentJoined)
     ]
     assert machine.told[3] == evt.AgentJoined(node="n", slots=3, workers=(8,))
 
@@ -131,20 +131,20 @@ def _fields(hello: AgentHello) -> dict[str, Any]:
 
 
 def test_an_agent_that_says_nothing_is_silent_until_it_speaks(tmp_path: Path) -> None:
-    machine = ScriptedMachine({evt.AgentHeard: END})
+    machine = ScriptedMachine({evt.HeartbeatResumed: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             for _ in range(15):
                 await asyncio.sleep(0.1)
                 await socket.pong()
-            assert not any(isinstance(event, evt.AgentSilent) for event in machine.told)
-            await until(lambda: any(isinstance(event, evt.AgentSilent) for event in machine.told))
+            assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
+            await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.told))
             await socket.pong()
             await running
 
     play(tmp_path, machine, story)
-    silent = next(event for event in machine.told if isinstance(event, evt.AgentSilent))
+    silent = next(event for event in machine.told if isinstance(event, evt.HeartbeatMissed))
     assert silent.node == "n" and silent.silent_s > 1.0
 
 
@@ -160,7 +160,7 @@ def test_a_controller_whose_loop_stood_still_calls_nobody_silent(tmp_path: Path)
             job.controller.request_stop("SIGTERM")
 
     play(tmp_path, machine, story)
-    assert not any(isinstance(event, evt.AgentSilent) for event in machine.told)
+    assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
 
 
 def test_agents_are_told_to_speak_less_often_when_there_are_many() -> None:
@@ -204,7 +204,7 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         (encode(AgentHello(**{**_fields(HELLO), "token": "guess"})), 4401, "token"),
         (encode(AgentHello(**{**_fields(HELLO), "token": ""})), 4401, "token"),
         (encode(AgentHello(**{**_fields(HELLO), "version": 99})), 4400, "protocol 99"),
-        (encode(evt.WorkerParked(worker=1, readiness="warm")), 4400, "expected AgentHello"),
+        (encode(evt.WorkerIdle(worker=1, readiness="warm")), 4400, "expected AgentHello"),
         (b"\x80\x04}.", 4400, "JSON"),
         (b"", 4400, "JSON"),
     ],
@@ -268,14 +268,14 @@ def test_a_message_beyond_the_size_limit_closes_the_connection(tmp_path: Path) -
 
 def test_a_newer_connection_of_a_node_replaces_the_older_one(tmp_path: Path) -> None:
     machine = ScriptedMachine(
-        {evt.WorkerParked: (act.StartWorker(worker=3, node="n", slot=0, reason="r"),), evt.StopRequested: END}
+        {evt.WorkerIdle: (act.StartWorker(worker=3, node="n", slot=0, reason="r"),), evt.StopRequested: END}
     )
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as old, agent(job) as new:
             with pytest.raises(ConnectionClosed):
                 await heard(old)
-            await new.send(encode(evt.WorkerParked(worker=1, readiness="warm")))
+            await new.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             assert (await heard(new)).worker == 3
             job.controller.request_stop("SIGINT")
             assert isinstance(await heard(new), Stop)

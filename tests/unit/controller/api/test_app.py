@@ -28,7 +28,7 @@ from tests.unit.controller.scripted import (
 def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
-            evt.WorkerParked: (act.Persist(kind="incident", body={"number": 1, "reason": "why"}),),
+            evt.WorkerIdle: (act.Persist(kind="incident", body={"number": 1, "reason": "why"}),),
             evt.StopRequested: END,
         }
     )
@@ -49,7 +49,7 @@ def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
                 assert status == 401 and TOKEN not in json.dumps(body)
         assert (await job.request("POST", "/api/stop", "guess"))[0] == 401
         async with agent(job) as socket:
-            await socket.send(encode(evt.WorkerParked(worker=1, readiness="warm")))
+            await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             await until(lambda: job.controller.incidents.count() == 1)
         status, body = await job.request("GET", "/api/status")
         assert status == 200 and body["job"] == "j" and body["incident"]["reason"] == "why"

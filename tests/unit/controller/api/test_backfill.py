@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.core import actions as act
 from keepstep.core import events as evt
-from keepstep.core.events import FillAdded, FillRemoved
+from keepstep.core.events import BackfillAdded, BackfillRemoved
 from keepstep.ledger.store import LedgerReader
 from tests.unit.controller.scripted import END, Job, ScriptedMachine, play
 
@@ -19,7 +19,7 @@ class Refusing(ScriptedMachine):
     """It knows fill job 1 only."""
 
     def refusal(self, event: Any) -> str | None:
-        return "there is no such fill job" if isinstance(event, FillRemoved) and event.fill != 1 else None
+        return "there is no such fill job" if isinstance(event, BackfillRemoved) and event.fill != 1 else None
 
 
 def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: Path) -> None:
@@ -54,17 +54,17 @@ def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: 
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
     play(tmp_path, machine, story)
-    asked = [event for event in machine.told if isinstance(event, (FillAdded, FillRemoved))]
+    asked = [event for event in machine.told if isinstance(event, (BackfillAdded, BackfillRemoved))]
     assert asked == [
-        FillAdded(command=("a", "-b"), directory="/x", priority=-3, by="me"),
-        FillRemoved(fill=1),
+        BackfillAdded(command=("a", "-b"), directory="/x", priority=-3, by="me"),
+        BackfillRemoved(fill=1),
     ]
 
 
 def test_what_was_acknowledged_is_in_the_ledger(tmp_path: Path) -> None:
     """On a slow disk too: a controller that is killed right after its answer has not lost the command."""
     queued = act.Persist(kind="note", body={"about": "fill", "stage": "queued"})
-    machine = Refusing({evt.StopRequested: END, FillAdded: [queued]})
+    machine = Refusing({evt.StopRequested: END, BackfillAdded: [queued]})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
         at_once = job.ledger.append_all

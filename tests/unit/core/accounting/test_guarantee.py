@@ -12,7 +12,7 @@ from keepstep.core.accounting.classify import SAME_FAILURES, Cause, Classified, 
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.accounting.job_history import SILENT_S, JobHistory, Line, read_history
 from keepstep.core.actions import Persist
-from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRefused, WorkerParked
+from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRejected, WorkerIdle
 from tests.unit.core.harness import Job, complain, learn, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
@@ -56,7 +56,7 @@ def rolled_back() -> Job:
         job.die(worker.number)
     job.let_time_pass(5)
     for worker in job.machine.state.members.alive():
-        job.tell(WorkerParked(worker=worker.number, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker.number, readiness="warm"))
     job.let_time_pass(30)
     job.resume_all(1)
     return job
@@ -105,7 +105,7 @@ def test_the_scripts_own_exception_is_a_failure_that_is_not_supported() -> None:
 def test_a_refusal_in_the_midst_of_training_is_not_put_on_the_script() -> None:
     early, late = training(published=2), training(published=900)
     for job in (early, late):
-        job.tell(UsageRefused(worker=0, message="no"))
+        job.tell(UsageRejected(worker=0, message="no"))
     assert not only(early).supported
     assert only(late).supported and not only(late).resolved
 
@@ -131,7 +131,7 @@ def test_the_same_end_on_one_slot_alone_may_be_its_gpus_and_has_to_be_resolved()
         job.let_time_pass(0.5)
         for worker in job.machine.state.members.alive():
             if worker.number > 2:  # started on the dead one's slot, as there is no other
-                job.tell(WorkerParked(worker=worker.number, readiness="warm"))
+                job.tell(WorkerIdle(worker=worker.number, readiness="warm"))
     [failure] = history_of(job).failures
     victims = [victim["worker"] for victim in failure.victims]
     assert len(victims) == SAME_FAILURES and {failure.places[worker] for worker in victims} == {("here", 1)}

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from keepstep.core.detection.heartbeats import SilenceWatch, heartbeat_s, progress_s
-from keepstep.core.events import AgentDoubted, AgentHeard, AgentSilent
+from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
 
 @dataclass(frozen=True)
@@ -33,24 +33,24 @@ def test_a_silent_agent_is_called_once_and_called_back() -> None:
     watch = SilenceWatch()
     assert watch_until(watch, 1.0, a=0.0, b=0.9) == []
     (event,) = watch_until(watch, 1.5, 1.1, a=0.0, b=1.0)
-    assert isinstance(event, AgentSilent) and event.node == "a" and event.silent_s == pytest.approx(1.1)
-    assert watch.step(said(a=1.55, b=1.5), 1.6) == [AgentHeard(node="a")]
+    assert isinstance(event, HeartbeatMissed) and event.node == "a" and event.silent_s == pytest.approx(1.1)
+    assert watch.step(said(a=1.55, b=1.5), 1.6) == [HeartbeatResumed(node="a")]
     assert watch.step(said(a=1.6, b=1.5), 1.7) == []
 
 
 def test_a_silence_that_lasts_is_told_again_once_a_second() -> None:
     found = watch_until(SilenceWatch(), 4.5, a=0.0)
-    silences = [event.silent_s for event in found if isinstance(event, AgentSilent)]
+    silences = [event.silent_s for event in found if isinstance(event, HeartbeatMissed)]
     assert silences == pytest.approx([1.1, 2.1, 3.1, 4.1], abs=0.11)
 
 
 def test_an_agent_is_doubted_once_ahead_of_its_silence() -> None:
     watch = SilenceWatch(doubt_s=0.3)
     assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
-    assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [AgentDoubted(node="a")]
-    assert isinstance(watch.step(said(a=0.0, b=1.0), 1.1)[0], AgentSilent)
-    assert watch.step(said(a=1.15, b=1.1), 1.2) == [AgentHeard(node="a")]
-    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [AgentDoubted(node="a")], "another silence"
+    assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [HeartbeatLate(node="a")]
+    assert isinstance(watch.step(said(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
+    assert watch.step(said(a=1.15, b=1.1), 1.2) == [HeartbeatResumed(node="a")]
+    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "another silence"
 
 
 def test_a_listener_that_was_stopped_calls_nobody_silent() -> None:
@@ -59,14 +59,14 @@ def test_a_listener_that_was_stopped_calls_nobody_silent() -> None:
     assert watch.step(said(a=0.9), 6.0) == [], "five seconds that were ours"
     assert watch_until(watch, 7.0, 6.1, a=0.9) == []
     (event,) = watch_until(watch, 7.2, 7.1, a=0.9)
-    assert isinstance(event, AgentSilent) and event.silent_s < 1.2
+    assert isinstance(event, HeartbeatMissed) and event.silent_s < 1.2
 
 
 def test_a_listener_that_was_stopped_still_knows_who_had_been_silent() -> None:
     watch = SilenceWatch()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step(said(a=0.0), 9.0) == []
-    assert watch.step(said(a=9.05), 9.1) == [AgentHeard(node="a")]
+    assert watch.step(said(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
 
 
 def test_who_shall_speak_seldom_may_be_silent_longer() -> None:
@@ -108,7 +108,7 @@ def test_whoever_looks_when_told_to_sees_a_silence_as_it_begins() -> None:
     while not found:
         found = [*watch.step(said(a=min(now_s, 2.9), b=now_s), now_s)]
         seen_s, now_s, looks = now_s, now_s + watch.pause_s(now_s) + 0.001, looks + 1
-    assert found == [AgentSilent(node="a", silent_s=pytest.approx(1.0, abs=0.01))]
+    assert found == [HeartbeatMissed(node="a", silent_s=pytest.approx(1.0, abs=0.01))]
     assert seen_s == pytest.approx(3.9, abs=0.3) and looks < 20
 
 

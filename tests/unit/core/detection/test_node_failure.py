@@ -18,14 +18,14 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events import (
     AgentDisconnected,
-    AgentDoubted,
-    AgentHeard,
     AgentJoined,
     AgentLost,
-    AgentSilent,
-    Complained,
     Event,
+    FailureReported,
     FingerprintTaken,
+    HeartbeatLate,
+    HeartbeatMissed,
+    HeartbeatResumed,
     NodeProgressed,
     ProbeAnswered,
     Progressed,
@@ -33,7 +33,7 @@ from keepstep.core.events import (
     Ticked,
     WorkerExited,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.scheduling import placement
@@ -58,13 +58,13 @@ def cluster(
         labels = {"rack": racks[name]} if racks else {}
         job.tell(AgentJoined(node=name, slots=slots, labels=labels, peer=f"{name}:7"))
     for order in of(StartWorker, job.past):
-        job.tell(WorkerParked(worker=order.worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=order.worker, readiness="warm"))
     job.tell(Progressed(worker=job.generation.ranks[0], generation=0, step=5, published=5))
     for rank, shard in enumerate(shards):
         worker = job.generation.ranks[rank]
         job.tell(FingerprintTaken(worker=worker, rank=rank, step=2, shard=shard, digest="d"))
     for spare in job.machine.state.spares():
-        job.tell(WorkerParked(worker=spare.number, readiness="hot"))
+        job.tell(WorkerIdle(worker=spare.number, readiness="hot"))
     return job
 
 
@@ -82,7 +82,9 @@ def answer(job: Job, outcome: str) -> None:
 
 
 def complain(job: Job, rank: int, generation: int = 0) -> None:
-    job.tell(Complained(worker=job.generation.ranks[rank], generation=generation, reason="connection reset"))
+    job.tell(
+        FailureReported(worker=job.generation.ranks[rank], generation=generation, reason="connection reset")
+    )
 
 
 # ---- lost, and not lost -----------------------------------------------------------------------------
@@ -138,7 +140,7 @@ def test_a_node_that_is_lost_when_all_steps_are_finished_is_not_waited_for_for_e
 
 def test_a_silent_node_that_nobody_reaches_is_lost() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     probes = of(Probe, job.last)
     assert {(probe.by, probe.node, probe.peer) for probe in probes} == {("a", "b", "b:7"), ("c", "b", "b:7")}
     answer(job, "silent")
@@ -149,11 +151,11 @@ def test_a_silent_node_that_nobody_reaches_is_lost() -> None:
 def test_a_silent_node_that_was_asked_about_ahead_is_lost_at_once() -> None:
     job = two_and_a_spare_node()
     job.let_time_pass(10.0)
-    job.tell(AgentDoubted(node="b"))
+    job.tell(HeartbeatLate(node="b"))
     answer(job, "silent")
     job.let_time_pass(0.3)
     assert job.generation.number == 0 and "node b" not in job.said(), "it may yet be heard"
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.let_time_pass(0.05)
     assert job.generation.number == 1 and "a, c cannot reach it either" in job.said()
 
@@ -161,10 +163,10 @@ def test_a_silent_node_that_was_asked_about_ahead_is_lost_at_once() -> None:
 def test_what_was_found_out_in_an_earlier_silence_does_not_count() -> None:
     job = two_and_a_spare_node()
     job.let_time_pass(10.0)
-    job.tell(AgentDoubted(node="b"))
+    job.tell(HeartbeatLate(node="b"))
     answer(job, "silent")
     job.let_time_pass(5.0)  # it spoke meanwhile
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     assert of(Probe, job.last)
     job.let_time_pass(0.05)
     assert job.generation.number == 0
@@ -173,11 +175,11 @@ def test_what_was_found_out_in_an_earlier_silence_does_not_count() -> None:
 def test_a_silent_node_that_one_node_reaches_is_only_busy() -> None:
     job = two_and_a_spare_node()
     for silent_s in range(1, 30):
-        job.tell(AgentSilent(node="b", silent_s=float(silent_s)))
+        job.tell(HeartbeatMissed(node="b", silent_s=float(silent_s)))
         job.tell(ProbeAnswered(node="b", by="a", outcome="silent"))
         job.tell(ProbeAnswered(node="b", by="c", outcome="reached"))
         job.let_time_pass(1.0)
-    job.tell(AgentHeard(node="b"))
+    job.tell(HeartbeatResumed(node="b"))
     assert job.generation.number == 0 and not job.persisted("incident")
     assert not job.machine.state.suspected
 
@@ -192,7 +194,7 @@ def test_a_frozen_node_is_lost_when_the_job_stands_and_its_state_lives_elsewhere
     for second in range(1, 33):
         step = 5 + second * trains_on
         job.tell(NodeProgressed(node="a", generation=0, published=step, steps={0: step}))
-        job.tell(AgentSilent(node="b", silent_s=float(second)))
+        job.tell(HeartbeatMissed(node="b", silent_s=float(second)))
         answer(job, "reached")
         job.let_time_pass(1.0)
     assert job.generation.number == lost
@@ -200,14 +202,14 @@ def test_a_frozen_node_is_lost_when_the_job_stands_and_its_state_lives_elsewhere
 
 def test_probes_that_nobody_answers_prove_nothing() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.let_time_pass(60.0)
     assert job.generation.number == 0
 
 
 def test_a_silent_node_whose_ranks_train_on_is_not_lost() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     worker = job.generation.ranks[0]
     job.tell(NodeProgressed(node="a", generation=0, published=9, steps={worker: 10}))
     answer(job, "silent")
@@ -217,18 +219,18 @@ def test_a_silent_node_whose_ranks_train_on_is_not_lost() -> None:
 
 def test_steps_that_were_told_late_do_not_speak_for_a_silent_node_for_ever() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
     for silent_s in range(2, 8):
         answer(job, "silent")
         job.let_time_pass(1.0)
-        job.tell(AgentSilent(node="b", silent_s=float(silent_s)))
+        job.tell(HeartbeatMissed(node="b", silent_s=float(silent_s)))
     assert job.generation.number == 1
 
 
 def test_a_complaint_waits_for_the_case_of_a_suspect_node_but_not_for_long() -> None:
     job = two_and_a_spare_node(suspect_hold_s=0.8)
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     complain(job, 0)
     job.let_time_pass(0.4)
     assert job.generation.number == 0
@@ -241,7 +243,7 @@ def test_a_complaint_waits_for_the_case_of_a_suspect_node_but_not_for_long() -> 
 def test_workers_of_a_lost_node_that_comes_back_are_ended_and_never_play_again() -> None:
     job = two_and_a_spare_node()
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(0.1)
     job.tell(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
@@ -256,12 +258,12 @@ def test_workers_of_a_lost_node_that_comes_back_are_ended_and_never_play_again()
 
 def test_a_node_that_is_heard_after_it_was_given_up_has_to_join_anew() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(0.1)
-    job.tell(AgentHeard(node="b"))
+    job.tell(HeartbeatResumed(node="b"))
     assert [drop.node for drop in of(DropAgent, job.last)] == ["b"]
-    job.tell(AgentHeard(node="a"))
+    job.tell(HeartbeatResumed(node="a"))
     assert not of(DropAgent, job.last)
 
 
@@ -315,7 +317,7 @@ def test_a_machine_that_is_cut_after_its_agent_died_is_noticed() -> None:
 
 def test_the_only_living_state_is_never_given_up_for_silence() -> None:
     job = cluster({"a": 2, "c": 2}, world_size=2, shards="xy")
-    job.tell(AgentSilent(node="a", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="a", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(20.0)
     assert job.generation.number == 0
@@ -334,7 +336,7 @@ def test_a_worker_that_comes_back_before_its_heir_goes_on() -> None:
 
 def test_spares_on_a_silent_node_are_not_chosen() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, shards="xx")
-    job.tell(AgentSilent(node="c", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="c", silent_s=1.0))
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
     assert place(job, 0) == "d"
@@ -363,7 +365,7 @@ def test_ranks_follow_the_names_of_nodes_and_spare_nodes_come_last() -> None:
     assert "1 of 2 nodes to join" in job.machine.snapshot()["waiting"]["for"]
     job.tell(AgentJoined(node="node9", slots=1, peer="x:3"))
     for order in of(StartWorker, job.past):
-        job.tell(WorkerParked(worker=order.worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=order.worker, readiness="warm"))
     assert [place(job, rank) for rank in range(2)] == ["node9", "node10"]
     assert natural("node9") < natural("node10")
 
@@ -486,7 +488,7 @@ def test_a_later_controller_knows_which_ranks_are_twins() -> None:
 @pytest.mark.parametrize(
     ("away", "back"),
     [
-        (AgentSilent(node="c", silent_s=1.0), AgentHeard(node="c")),
+        (HeartbeatMissed(node="c", silent_s=1.0), HeartbeatResumed(node="c")),
         (
             AgentDisconnected(node="c", reason="reset"),
             AgentJoined(node="c", slots=2, workers=(5,), peer="c:7"),

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from keepstep.core.actions import DropAgent, Probe
-from keepstep.core.events import Knocked, NodeProgressed, ProbeAnswered
+from keepstep.core.events import NodeProgressed, ProbeAnswered, ReachabilityChanged
 from tests.unit.core.detection.test_node_failure import cluster, place, two_and_a_spare_node
 from tests.unit.core.harness import Job, of
 
-MISSED = Knocked(node="b", answered=False)
+MISSED = ReachabilityChanged(node="b", answered=False)
 
 
 def call_the_roll(job: Job, *parts: str) -> None:
@@ -34,7 +34,7 @@ def test_it_depends_on_what_is_cut_off(parts: tuple[str, ...], lost: bool) -> No
     job = cluster(dict.fromkeys("abcd", 2), world_size=4, shards="xyxy")
     call_the_roll(job, *parts)
     assert is_lost_at_its_next_report(job) == lost
-    assert bool(of(DropAgent, job.tell(Knocked(node="b", answered=True)))) == lost, "to join anew"
+    assert bool(of(DropAgent, job.tell(ReachabilityChanged(node="b", answered=True)))) == lost, "to join anew"
 
 
 def test_the_last_copy_is_waited_for() -> None:
@@ -53,7 +53,7 @@ def test_a_node_whose_ranks_train_on_stays() -> None:
 def test_answers_from_an_earlier_cut_do_not_count() -> None:
     job = two_and_a_spare_node()
     call_the_roll(job, "ac")
-    job.tell(Knocked(node="b", answered=True))
+    job.tell(ReachabilityChanged(node="b", answered=True))
     assert not is_lost_at_its_next_report(job)
 
 
@@ -61,5 +61,5 @@ def test_when_all_report_few_are_asked_about() -> None:
     nodes = {f"n{number}": 1 for number in range(200)}
     job = cluster(nodes, world_size=200)
     for name in nodes:
-        job.tell(Knocked(node=name, answered=False))
+        job.tell(ReachabilityChanged(node=name, answered=False))
     assert 0 < len(of(Probe, job.past)) < 100

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.core.actions import Announce, KillWorker
-from keepstep.core.events import WorkerParked, WorkerSuspected
+from keepstep.core.events import WorkerIdle, WorkerSuspected
 from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import of, training
 
@@ -22,7 +22,7 @@ def test_survivors_may_be_silent_while_a_rank_waits_for_a_spare_to_start() -> No
     job.let_time_pass(5)
     assert "waiting for worker 3 to start" in job.said()
     assert not job.tell(suspicion(2))
-    job.tell(WorkerParked(worker=3, readiness="warm"))
+    job.tell(WorkerIdle(worker=3, readiness="warm"))
     job.let_time_pass(1)
     (announce,) = of(Announce, job.past)[1:]
     assert announce.generation.ranks == (0, 3, 2)

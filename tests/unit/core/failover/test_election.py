@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy, Promise, best_deputies, majority
-from keepstep.core.failover.messages import Ballot, EntriesKept, KeepEntries
+from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
 NODES = ("a", "b", "c", "d", "e")
 
@@ -58,20 +58,22 @@ def test_most_deputies_play_ranks() -> None:
     assert ["".join(best_deputies(*one)) for one in found] == ["", "", "ax", "abxy", "ab", "abcx", "abcd"]
 
 
-def order(*hashes: str, term: int = 1, after: int = 0, before: str = "", whole: bool = True) -> KeepEntries:
+def order(*hashes: str, term: int = 1, after: int = 0, before: str = "", whole: bool = True) -> AppendEntries:
     seats = (FIRST_SEAT, "a", "b")
-    return KeepEntries(
+    return AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=whole
     )
 
 
 def test_a_deputy_takes_what_fits_and_says_what_it_has() -> None:
     deputy = Deputy("a")
-    assert deputy.keep(order("1", "2")) == EntriesKept(ok=True, term=1, length=2, head="2")
-    assert deputy.keep(order("4", after=3, before="3")) == EntriesKept(ok=False, term=1, length=2, head="2")
+    assert deputy.keep(order("1", "2")) == AppendEntriesReply(ok=True, term=1, length=2, head="2")
+    assert deputy.keep(order("4", after=3, before="3")) == AppendEntriesReply(
+        ok=False, term=1, length=2, head="2"
+    )
     assert deputy.keep(order("2'", "3'", after=1, before="1", term=2)).ok
     assert deputy.hashes == ["1", "2'", "3'"]
-    assert deputy.keep(order("1", "2")) == EntriesKept(ok=False, term=2, length=3, head="3'"), (
+    assert deputy.keep(order("1", "2")) == AppendEntriesReply(ok=False, term=2, length=3, head="3'"), (
         "an old controller"
     )
     assert deputy.keep(order("2'", after=1, before="1", term=2)).ok
@@ -167,9 +169,9 @@ class Controller:
         before = self.ledger[-1] if self.ledger else ""
         self.ledger.append(hashlib.sha256(f"{before}{content}".encode()).hexdigest()[:12])
 
-    def order(self, after: int, count: int) -> KeepEntries:
+    def order(self, after: int, count: int) -> AppendEntries:
         hashes = tuple(self.ledger[after : after + count])
-        return KeepEntries(
+        return AppendEntries(
             ledger=self.ledger[0],
             term=self.council.term,
             seats=self.council.seats,
@@ -189,8 +191,8 @@ class World:
         first = Controller(Council(), [])
         first.write("first")
         self.controllers = [first]
-        self.orders: list[tuple[Controller, str, KeepEntries]] = []
-        self.answers: list[tuple[Controller, str, KeepEntries, EntriesKept]] = []
+        self.orders: list[tuple[Controller, str, AppendEntries]] = []
+        self.answers: list[tuple[Controller, str, AppendEntries, AppendEntriesReply]] = []
         self.relied_on: list[str] = []
         self.elections = 0
 
@@ -268,7 +270,7 @@ class World:
         council = Council(seat=candidate.name, term=ballot.term, seats=seats)
         self.controllers.append(Controller(council, ledger, since=len(ledger)))
 
-    def wins(self, candidate: Deputy, ballot: Ballot) -> bool:
+    def wins(self, candidate: Deputy, ballot: RequestVote) -> bool:
         others = [self.deputies[seat] for seat in candidate.promise.seats if seat in self.deputies]
         votes = 1 + sum(
             other.votes_for(ballot, alone=True, now_s=self.random.choice((0, 1e9)))

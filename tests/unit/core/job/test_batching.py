@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.core.events import NodeResumed, NodeVerdict, Resumed, VerdictReached
+from keepstep.core.events import NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
 from keepstep.core.job.batching import alike, as_of_node, joined
 from keepstep.core.state.membership import Membership, Standing
 from keepstep.core.types import Lineage, Vote
@@ -13,8 +13,8 @@ from keepstep.wire.codec import decode, encode
 from tests.unit.core.harness import training
 
 
-def reached(worker: int, course: str = "keep") -> VerdictReached:
-    return VerdictReached(
+def reached(worker: int, course: str = "keep") -> RecoveryPlanned:
+    return RecoveryPlanned(
         worker=worker,
         generation=1,
         target=9,
@@ -29,7 +29,7 @@ def reached(worker: int, course: str = "keep") -> VerdictReached:
 
 def test_verdicts_told_together_are_the_same_verdicts() -> None:
     together = decode(encode(joined("a", [reached(3), reached(5)])))
-    assert isinstance(together, NodeVerdict)
+    assert isinstance(together, NodeRecoveryPlanned)
     assert dict(together.connected_s) == {3: 0.1 * 3, 5: 0.1 * 5} and dict(together.voted_s) == {
         3: 0.2,
         5: 0.2,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
-from keepstep.core.events import AgentJoined, WorkerParked
+from keepstep.core.events import AgentJoined, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.launch import BEFORE_INIT
 from tests.unit.core.harness import Job, of
@@ -22,14 +22,14 @@ def test_spares_of_an_unknown_script_start_when_a_rank_calls_init() -> None:
     assert [(one.rank, one.master_addr) for one in of(StartWorker, job.past)] == [(0, "::1"), (1, "::1")]
     job.let_time_pass(86_400)
     assert job.said().count("keepstep.init()") == 1 and not job.machine.snapshot()["protection"]["on"]
-    started = of(StartWorker, job.tell(WorkerParked(worker=0, readiness="warm")))
+    started = of(StartWorker, job.tell(WorkerIdle(worker=0, readiness="warm")))
     assert [one.rank for one in started] == [None, None]
 
 
 def test_spares_waiting_before_init_never_displace_running_ranks() -> None:
     job = launched(expects_init=True)
     for spare in (2, 3):
-        job.tell(WorkerParked(worker=spare, readiness=BEFORE_INIT))
+        job.tell(WorkerIdle(worker=spare, readiness=BEFORE_INIT))
     job.let_time_pass(3600)
     assert job.said().count("runs unprotected") == 1
     job.die(0, status=0)
@@ -47,7 +47,7 @@ def test_ranks_survive_a_controller_restart_and_a_displaced_worker_is_killed() -
     job = Job(JobMachine.resume(first.machine.config, of(Persist, first.past)))
     job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
     for worker in (1, 2):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.let_time_pass(11)
     assert job.generation.ranks == (2, 1)
     assert [kill.worker for kill in of(KillWorker, job.past)] == [0]

@@ -10,12 +10,12 @@ from keepstep.core.actions import (
     Announce,
     EndJob,
     KillWorker,
+    Log,
     Persist,
-    Say,
     StandBy,
     StartWorker,
 )
-from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerParked
+from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from tests.unit.core.harness import Job, complain, of, started, training
 
@@ -26,9 +26,9 @@ def test_all_workers_start_as_spares_and_generation_zero_follows_the_slots() -> 
     job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
     begun = job.tell(AgentJoined(node="here", slots=4))
     assert [(s.worker, s.slot) for s in of(StartWorker, begun)] == [(0, 0), (1, 1), (2, 2)]
-    job.tell(WorkerParked(worker=2, readiness="warm"))
-    assert of(Announce, job.tell(WorkerParked(worker=1, readiness="warm"))) == []
-    [announce] = of(Announce, job.tell(WorkerParked(worker=0, readiness="warm")))
+    job.tell(WorkerIdle(worker=2, readiness="warm"))
+    assert of(Announce, job.tell(WorkerIdle(worker=1, readiness="warm"))) == []
+    [announce] = of(Announce, job.tell(WorkerIdle(worker=0, readiness="warm")))
     assert announce.generation.ranks == (0, 1) and announce.generation.fresh
     assert announce.generation.store == "here"
 
@@ -37,7 +37,7 @@ def test_a_slow_first_slot_does_not_hold_the_start_for_long() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
     job.tell(AgentJoined(node="here", slots=3))
     for worker in (1, 2):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     [announce] = of(Announce, job.let_time_pass(11.0))
     assert announce.generation.ranks == (2, 1)
 
@@ -58,7 +58,7 @@ def test_a_rank_that_skips_init_while_others_call_it_is_an_error() -> None:
     job = Job(JobMachine(JobConfig(world_size=2)))
     job.tell(AgentJoined(node="here", slots=2))
     job.die(0, status=0)
-    [end] = of(EndJob, job.tell(WorkerParked(worker=1, readiness="warm")))
+    [end] = of(EndJob, job.tell(WorkerIdle(worker=1, readiness="warm")))
     assert end.exit_code == 2 and "without calling keepstep.init()" in end.reason
 
 
@@ -66,7 +66,7 @@ def test_too_few_slots_are_waited_for_and_then_given_up() -> None:
     job = Job(JobMachine(JobConfig(world_size=3, spare_timeout_s=100)))
     job.tell(AgentJoined(node="here", slots=2))
     actions = job.let_time_pass(101)
-    assert [s for s in of(Say, actions) if "still waiting for 1 free slot" in s.text]
+    assert [s for s in of(Log, actions) if "still waiting for 1 free slot" in s.text]
     assert of(EndJob, actions)[0].exit_code == 75
 
 
@@ -97,7 +97,7 @@ def test_two_deaths_at_once_make_one_generation() -> None:
 
 def test_a_hot_spare_is_preferred() -> None:
     job = training(spares=2)
-    job.tell(WorkerParked(worker=4, readiness="hot"))
+    job.tell(WorkerIdle(worker=4, readiness="hot"))
     job.die(0)
     job.let_time_pass(0.02)
     assert job.generation.ranks == (4, 1, 2)
@@ -108,7 +108,7 @@ def test_a_lost_node_takes_all_its_workers_with_it_in_one_generation() -> None:
     job.tell(AgentJoined(node="a", slots=2))
     job.tell(AgentJoined(node="b", slots=3))
     for worker in range(5):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.tell(Progressed(worker=0, generation=0, step=5, published=5))
     job.tell(AgentLost(node="a", reason="no heartbeat"))
     job.let_time_pass(0.02)
@@ -136,7 +136,7 @@ def test_a_death_in_setup_restarts_every_rank_with_new_workers() -> None:
         job.die(worker)
     assert [s.worker for s in of(StartWorker, job.past)] == list(range(8))
     for worker in range(4, 8):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     assert job.generation.fresh and not set(job.generation.ranks) & {0, 1, 2, 3}
     job.resume_all(step=1)
     [closed] = job.persisted("incident_closed")
@@ -181,7 +181,7 @@ def test_a_death_without_any_spare_uses_the_freed_slot() -> None:
     [start] = of(StartWorker, actions)
     assert (start.slot, start.worker) == (1, 3) and "restart 1 of 3" in start.reason
     assert job.machine.snapshot()["state"] == "waiting"
-    job.tell(WorkerParked(worker=3, readiness="warm"))
+    job.tell(WorkerIdle(worker=3, readiness="warm"))
     assert job.generation.ranks == (0, 3, 2)
 
 
@@ -203,10 +203,10 @@ def test_restarts_are_counted_and_then_a_spare_is_waited_for_and_given_up() -> N
     job = training(spares=0, max_restarts=1, spare_timeout_s=100)
     job.die(1, step=3)
     job.let_time_pass(0.02)
-    job.tell(WorkerParked(worker=3, readiness="warm"))
+    job.tell(WorkerIdle(worker=3, readiness="warm"))
     job.die(3, step=4)
     actions = job.let_time_pass(99)
-    says = [s.text for s in of(Say, actions)]
+    says = [s.text for s in of(Log, actions)]
     assert any(
         "still waiting for a spare for rank 1" in text and "giving up after 100 s" in text for text in says
     )
@@ -228,7 +228,7 @@ def test_a_restart_is_forgiven_after_an_hour_and_a_hundred_steps_of_training(
         return of(StartWorker, job.let_time_pass(1))
 
     [start] = lose_rank_one()
-    job.tell(WorkerParked(worker=start.worker, readiness="warm"))
+    job.tell(WorkerIdle(worker=start.worker, readiness="warm"))
     job.resume_all(step=6)
     job.now_s += healthy_s
     job.tell(Progressed(worker=0, generation=1, step=5 + steps, published=5 + steps))

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from keepstep.core.actions import EndJob, KillWorker
-from keepstep.core.events import AgentDisconnected, AgentHeard, AgentJoined, AgentSilent, WorkerExited
+from keepstep.core.events import (
+    AgentDisconnected,
+    AgentJoined,
+    HeartbeatMissed,
+    HeartbeatResumed,
+    WorkerExited,
+)
 from keepstep.exit_codes import EXIT_PEER_LOST
 from tests.unit.core.detection.test_node_failure import answer, complain, two_and_a_spare_node
 from tests.unit.core.harness import of
@@ -11,7 +17,7 @@ from tests.unit.core.harness import of
 
 def test_who_only_observes_tells_of_a_spare_node_that_would_be_given_up_once() -> None:
     job = two_and_a_spare_node(observe=True)
-    job.tell(AgentSilent(node="c", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="c", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(2.0)
     [incident] = job.persisted("incident_closed")
@@ -35,12 +41,12 @@ def test_who_only_observes_tells_of_a_lost_node_what_would_have_been_done() -> N
 
 def test_who_only_observes_ends_no_job_for_a_node_that_is_silent() -> None:
     job = two_and_a_spare_node(observe=True)
-    job.tell(AgentSilent(node="b", silent_s=1.0))
+    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(5.0)
     [incident] = job.persisted("incident_closed")
     assert incident["cause"] == "node" and not of(EndJob, job.past)
-    job.tell(AgentHeard(node="b"))
+    job.tell(HeartbeatResumed(node="b"))
     complain(job, 0)
     job.let_time_pass(1.0)
     assert "nobody died" in job.persisted("incident_closed")[-1]["reason"], "its return has ended that case"

@@ -14,12 +14,12 @@ from keepstep.core.actions import (
 from keepstep.core.events import (
     AgentJoined,
     AgentLost,
-    Complained,
+    FailureReported,
     Progressed,
     Resumed,
-    UsageRefused,
+    UsageRejected,
     WorkerFinished,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -53,14 +53,14 @@ def test_a_controller_that_comes_back_finds_who_died_meanwhile() -> None:
     job = training()
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     again.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3)))
-    again.tell(WorkerParked(worker=3, readiness="hot"))
+    again.tell(WorkerIdle(worker=3, readiness="hot"))
     again.let_time_pass(0.02)
     assert again.generation.ranks == (0, 3, 2)
 
 
 def test_an_end_that_was_written_but_not_carried_out_is_carried_out_by_the_next_controller() -> None:
     job = started()
-    job.tell(UsageRefused(worker=1, message="no"))
+    job.tell(UsageRejected(worker=1, message="no"))
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     assert of(EndJob, again.tell(AgentJoined(node="here", slots=4)))[0].exit_code == 2
 
@@ -70,11 +70,11 @@ def test_a_node_whose_agent_does_not_come_back_to_a_new_controller_is_lost() -> 
     job.tell(AgentJoined(node="a", slots=1))
     job.tell(AgentJoined(node="b", slots=2))
     for worker in range(3):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.tell(Progressed(worker=0, generation=0, step=5, published=5))
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     again.tell(AgentJoined(node="b", slots=1, workers=(1, 2)))
-    again.tell(WorkerParked(worker=2, readiness="warm"))
+    again.tell(WorkerIdle(worker=2, readiness="warm"))
     again.let_time_pass(31)
     assert again.generation.ranks == (2, 1) and "its agent did not come back within 30 s" in again.said()
 
@@ -93,13 +93,13 @@ def test_an_incident_counts_the_time_in_which_no_controller_was_there(told_first
     job = training()
     again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     again.now_s = job.now_s + 10
-    complaint = Complained(
+    complaint = FailureReported(
         worker=0, generation=0, reason="connection closed", step=5, published=5, first_evidence_s=job.now_s
     )
     back = AgentJoined(node="here", slots=4, workers=(0, 2, 3), exited={1: -9})
     for event in (back, complaint) if told_first == "death" else (complaint, back):
         again.tell(event)
-    again.tell(WorkerParked(worker=3, readiness="hot"))
+    again.tell(WorkerIdle(worker=3, readiness="hot"))
     again.let_time_pass(0.5)
     again.resume_all(step=6)
     [closed] = again.persisted("incident_closed")
@@ -160,7 +160,7 @@ def test_a_death_that_was_written_down_and_not_answered_is_answered_by_the_next_
     job.die(1)
     assert job.generation.number == 0 and len(job.persisted("incident")) == 1
     later = successor(job, 0, 2, 3)
-    later.tell(WorkerParked(worker=3, readiness="hot"))
+    later.tell(WorkerIdle(worker=3, readiness="hot"))
     later.let_time_pass(0.02)
     assert later.generation.ranks == (0, 3, 2)
     later.resume_all(6)
@@ -174,7 +174,7 @@ def test_a_suspect_that_the_dead_controller_did_not_end_is_ended_when_it_is_susp
     job = training()
     job.tell(WorkerSuspected(worker=1, reason="stopped for 1 s"))
     later = successor(job, 0, 1, 2, 3)
-    later.tell(WorkerParked(worker=3, readiness="hot"))
+    later.tell(WorkerIdle(worker=3, readiness="hot"))
     for worker in (0, 1, 2):  # said again, and older than the failure
         later.tell(Resumed(worker=worker, generation=0, step=1))
     assert not later.persisted("incident_closed")
@@ -213,7 +213,7 @@ def test_a_start_anew_that_was_under_way_is_told_as_one() -> None:
     for worker in (0, 2, 3):
         later.die(worker)
     for start in of(StartWorker, [*later.past, *later.let_time_pass(0.1)]):
-        later.tell(WorkerParked(worker=start.worker, readiness="warm"))
+        later.tell(WorkerIdle(worker=start.worker, readiness="warm"))
     later.resume_all(1)
     assert [body["resolution"] for body in later.persisted("incident_closed")] == ["restarted_in_setup"]
 
@@ -248,8 +248,8 @@ def test_a_complaint_to_a_new_controller_waits_for_the_agents_that_are_on_their_
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     later.tell(AgentJoined(node="b", slots=1, workers=(2,), peer="b:7"))
-    later.tell(WorkerParked(worker=2, readiness="hot"))
-    later.tell(Complained(worker=0, generation=0, reason="connection reset"))
+    later.tell(WorkerIdle(worker=2, readiness="hot"))
+    later.tell(FailureReported(worker=0, generation=0, reason="connection reset"))
     later.let_time_pass(1.0)
     assert later.generation.number == 0, "its agent will say who has died"
     later.tell(AgentJoined(node="a", slots=2, workers=(0,), peer="a:7"))

@@ -15,7 +15,7 @@ from keepstep.core.events import (
     ScriptEnded,
     ScriptFailed,
     StopRequested,
-    UsageRefused,
+    UsageRejected,
     WorkerFinished,
 )
 from tests.unit.core.harness import complain, of, started, training
@@ -68,14 +68,14 @@ def test_a_machines_exception_is_like_a_death() -> None:
 def test_what_a_spare_rehearses_never_ends_the_job() -> None:
     job = training()
     job.tell(ScriptFailed(worker=3, summary="ValueError: no", traceback="..."))
-    job.tell(UsageRefused(worker=3, message="refused"))
+    job.tell(UsageRejected(worker=3, message="refused"))
     job.die(3, status=1)
     assert of(EndJob, job.let_time_pass(1)) == [] and job.generation.number == 0
 
 
 def test_refused_usage_ends_the_job_with_code_two() -> None:
     job = started()
-    [end] = of(EndJob, job.tell(UsageRefused(worker=1, message="optimizer is not protected")))
+    [end] = of(EndJob, job.tell(UsageRejected(worker=1, message="optimizer is not protected")))
     assert (end.exit_code, end.reason) == (2, "optimizer is not protected")
 
 
@@ -176,7 +176,7 @@ def test_a_stop_that_nobody_obeys_ends_anyway() -> None:
 
 def test_nothing_is_answered_after_the_end() -> None:
     job = started()
-    job.tell(UsageRefused(worker=1, message="no"))
+    job.tell(UsageRejected(worker=1, message="no"))
     assert job.die(0) == [] and job.machine.next_deadline_s(job.now_s) is None
 
 

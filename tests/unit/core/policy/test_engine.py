@@ -9,18 +9,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.core.actions import Announce, KillWorker, Lend, Persist, Prepare, StartWorker
+from keepstep.core.actions import Announce, KillWorker, Persist, Prepare, ServeMigration, StartWorker
 from keepstep.core.events import (
     AgentJoined,
     AgentLost,
     DrainRequested,
-    LendReady,
-    MoveReady,
+    MigrationSourceReady,
+    MigrationTargetReady,
     Progressed,
     SignalSeen,
     UndrainRequested,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.policy.engine import HOUR_S, RETRY_S, PolicyBook, Whereabouts
@@ -34,9 +34,9 @@ def cluster(nodes: int = 3, ranks: int = 2, spares: int = 2, slots: int = 2, **c
     for index in range(nodes):
         job.tell(AgentJoined(node=f"n{index}", slots=slots, peer=f"n{index}:1"))
     for worker in range(ranks + spares):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     for spare in range(ranks, ranks + spares):
-        job.tell(WorkerParked(worker=spare, readiness="hot"))
+        job.tell(WorkerIdle(worker=spare, readiness="hot"))
     assert of(Announce, job.past)
     job.tell(Progressed(worker=0, generation=0, step=5, published=5))
     return job
@@ -67,9 +67,11 @@ def place(job: Job, rank: int) -> tuple[str, int]:
 
 def finish_move(job: Job) -> None:
     """Source and target answer, all switch."""
-    lend = of(Lend, job.past)[-1]
-    [told] = of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))
-    job.tell(MoveReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
+    lend = of(ServeMigration, job.past)[-1]
+    [told] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    )
+    job.tell(MigrationTargetReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
     job.resume_all(7)
     job.die(lend.worker, 0)
 
@@ -200,7 +202,7 @@ def test_signals_before_the_end_of_setup_are_judged_then() -> None:
     job.tell(AgentJoined(node="n0", slots=2))
     job.tell(xid(92))
     for worker in (0, 1):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     assert not decisions(job)
     job.tell(Progressed(worker=0, generation=0, step=5, published=5))
     assert [note["did"] for note in decisions(job)] == ["migrate"]

@@ -16,7 +16,7 @@ from keepstep.core.events import (
     Resumed,
     StateReceived,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.state.incident import Incident
@@ -153,7 +153,7 @@ def test_a_verdict_without_a_live_copy_starts_the_script_again_and_says_so() -> 
     for worker in (0, 2, 3):
         job.die(worker)
     for worker in range(4, 8):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     assert job.generation.fresh
     job.resume_all(step=1)
     [closed] = job.persisted("incident_closed")
@@ -169,7 +169,7 @@ def test_when_every_rank_is_lost_at_once_nobody_waits_for_what_the_dead_would_ha
     assert {k.worker for k in of(KillWorker, job.past)} == {3}, "a spare knows nothing of the state"
     job.die(3)
     for worker in range(4, 8):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     assert job.generation.fresh
     job.resume_all(step=1)
     [closed] = job.persisted("incident_closed")

@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
 from keepstep.core.events import (
-    Complained,
+    FailureReported,
     FingerprintTaken,
     ScriptFailed,
     SelfCheckFailed,
@@ -103,7 +103,7 @@ def test_survivors_that_end_with_their_collectives_are_a_consequence_of_the_firs
 
 def test_collectives_that_fail_though_nobody_died_end_an_observed_job_with_code_1() -> None:
     job = training(observe=True)
-    job.tell(Complained(worker=0, generation=0, reason="timed out"))
+    job.tell(FailureReported(worker=0, generation=0, reason="timed out"))
     job.die(0, status=EXIT_PEER_LOST)
     job.let_time_pass(1.0)
     [incident] = closed(job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keepstep.core.actions import EndJob, SetProtected
-from keepstep.core.events import Complained, FingerprintTaken, SelfCheckFailed, SelfCheckPassed
+from keepstep.core.events import FailureReported, FingerprintTaken, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.recovery.protection import SCRIPT
 from tests.unit.core.harness import Job, of, training
 
@@ -43,7 +43,7 @@ def test_no_recovery_starts_after_the_script_turned_protection_off(failure: str)
     if failure == "another rank dies":
         job.die(1)
     else:
-        job.tell(Complained(worker=1, generation=0, reason="reset", step=40, published=40))
+        job.tell(FailureReported(worker=1, generation=0, reason="reset", step=40, published=40))
     job.let_time_pass(30)
     [incident] = job.persisted("incident_closed")
     assert incident["resolution"] == "unprotected" and incident["steps_lost"] >= 40

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import time
 
-from keepstep.core.actions import Say
-from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, StateDescribed, WorkerParked
+from keepstep.core.actions import Log
+from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, StateDescribed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.replicas.formatting import numbers, replica_line, size
 from keepstep.core.replicas.rules import past_replicas
@@ -165,7 +165,7 @@ def of_two_nodes() -> Job:
     job.tell(AgentJoined(node="a", slots=2))
     job.tell(AgentJoined(node="b", slots=2))
     for worker in range(4):
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.tell(Progressed(worker=0, generation=0, step=2, published=2))
     return job
 
@@ -180,7 +180,7 @@ def test_the_job_says_its_replicas_once_all_ranks_have_spoken_and_again_after_a_
     job = of_two_nodes()
     assert job.machine.replicas()["line"] == "not known yet: 0 of 3 ranks have made two updates"
     speak(job)
-    lines = [a.text for a in of(Say, job.past) if a.text.startswith("state: ")]
+    lines = [a.text for a in of(Log, job.past) if a.text.startswith("state: ")]
     assert lines == [
         "state: 3 GB in 1 shard, with 3 live copies on 2 nodes; "
         "3 tensors and values of each rank (4 kB) have no twin: records"
@@ -190,7 +190,7 @@ def test_the_job_says_its_replicas_once_all_ranks_have_spoken_and_again_after_a_
     assert job.machine.replicas()["shards"][0]["copies"] == 2, "the replacement has no state yet"
     job.resume_all(step=3)
     assert job.machine.replicas()["shards"][0]["copies"] == 3
-    assert len([a for a in of(Say, job.past) if a.text.startswith("state: ")]) == 2
+    assert len([a for a in of(Log, job.past) if a.text.startswith("state: ")]) == 2
 
 
 def test_of_a_world_that_is_started_again_no_rank_is_said_to_have_no_twin() -> None:

@@ -10,32 +10,32 @@ import pytest
 from keepstep.core.actions import (
     Action,
     Announce,
-    EndFill,
     KillWorker,
-    Lend,
     Persist,
     Prepare,
-    StartFill,
+    ServeMigration,
+    StartBackfill,
     StartWorker,
+    StopBackfill,
 )
 from keepstep.core.events import (
     AgentJoined,
     AgentLost,
-    Complained,
+    BackfillAdded,
+    BackfillEnded,
     DrainRequested,
     Event,
-    FillAdded,
-    FillEnded,
+    FailureReported,
     LeaveAnnounced,
-    LendReady,
-    MoveReady,
-    MoveRequested,
+    MigrationRequested,
+    MigrationSourceReady,
+    MigrationTargetReady,
     Progressed,
+    RecoveryPlanned,
     Resumed,
     UndrainRequested,
-    VerdictReached,
     WorkerExited,
-    WorkerParked,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.migrations import Stage
@@ -45,19 +45,21 @@ from tests.unit.core.harness import Job, of, training
 
 def prepare(job: Job, rank: int, **more: str) -> Prepare:
     """Ask for a move and let its source answer; what the target is told."""
-    [lend] = of(Lend, job.tell(MoveRequested(rank=rank, reason="hot", by="me", **more)))
-    [told] = of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))
+    [lend] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
+    [told] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    )
     return told
 
 
 def ready(job: Job, told: Prepare) -> list[Action]:
-    return job.tell(MoveReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
+    return job.tell(MigrationTargetReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
 
 
 def vote(job: Job, worker: int, target: int = 6) -> list[Action]:
     number = job.generation.number
     return job.tell(
-        VerdictReached(
+        RecoveryPlanned(
             worker=worker,
             generation=number,
             target=target,
@@ -94,8 +96,8 @@ def test_the_incident_tells_of_the_copy_that_the_switch_was_made_with() -> None:
     """The first one did not fit into a step; for the next one the source waited a moment."""
     job = training(spares=1)
     told = prepare(job, 1)
-    job.tell(MoveReady(worker=told.worker, rank=1, bytes=0, seconds=0.0, fits=False))
-    job.tell(MoveReady(worker=told.worker, rank=1, bytes=10, seconds=0.1, fits=True))
+    job.tell(MigrationTargetReady(worker=told.worker, rank=1, bytes=0, seconds=0.0, fits=False))
+    job.tell(MigrationTargetReady(worker=told.worker, rank=1, bytes=10, seconds=0.1, fits=True))
     vote(job, 0)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
@@ -106,7 +108,7 @@ def test_the_incident_tells_of_the_copy_that_the_switch_was_made_with() -> None:
 def test_a_target_that_dies_while_it_is_prepared_is_replaced_and_no_rank_is_touched() -> None:
     job = training(spares=2)
     told = prepare(job, 1)
-    [lend] = of(Lend, job.die(told.worker))
+    [lend] = of(ServeMigration, job.die(told.worker))
     assert lend.target == 4 and job.generation.number == 0 and job.machine.state.incident is None
 
 
@@ -133,7 +135,7 @@ def test_the_source_takes_its_rank_back_when_the_target_dies_in_the_switch() -> 
 def test_a_source_that_dies_while_its_target_prepares_is_a_crash_with_that_heir() -> None:
     job = training(spares=2)
     for spare in (3, 4):
-        job.tell(WorkerParked(worker=spare, readiness="hot"))
+        job.tell(WorkerIdle(worker=spare, readiness="hot"))
     told = prepare(job, 2)
     other = 3 if told.worker == 4 else 4
     job.die(2)
@@ -159,18 +161,18 @@ def test_a_move_begins_anew_after_another_ranks_crash_since_its_source_lends_not
     job.die(0)
     job.let_time_pass(0.1)
     job.resume_all(7)
-    assert [(lend.worker, lend.target) for lend in of(Lend, job.past)] == [(2, told.worker)] * 2
+    assert [(lend.worker, lend.target) for lend in of(ServeMigration, job.past)] == [(2, told.worker)] * 2
 
 
 def test_a_move_to_a_slot_with_a_fill_job_waits_until_that_has_left() -> None:
     job = training(spares=0, slots=4)
-    job.tell(FillAdded(command=("x",), directory=""))
-    [start] = of(StartFill, job.past)
-    told = job.tell(MoveRequested(rank=1))
-    [worker], [end] = of(StartWorker, told), of(EndFill, told)
+    job.tell(BackfillAdded(command=("x",), directory=""))
+    [start] = of(StartBackfill, job.past)
+    told = job.tell(MigrationRequested(rank=1))
+    [worker], [end] = of(StartWorker, told), of(StopBackfill, told)
     assert (worker.node, worker.slot) == (start.node, start.slot) and end.fill == 1
-    assert not of(Lend, job.tell(WorkerParked(worker=worker.worker, readiness="warm")))
-    [lend] = of(Lend, job.tell(FillEnded(fill=1, run=1, status=-15)))
+    assert not of(ServeMigration, job.tell(WorkerIdle(worker=worker.worker, readiness="warm")))
+    [lend] = of(ServeMigration, job.tell(BackfillEnded(fill=1, run=1, status=-15)))
     assert lend.target == worker.worker
 
 
@@ -189,7 +191,9 @@ def test_a_crash_during_the_switch_keeps_the_donor_until_everybody_has_resumed()
 def test_a_failure_before_the_switch_makes_all_enter_it_at_once() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
-    [now] = of(Announce, job.tell(Complained(worker=2, generation=0, reason="closed", step=6, published=5)))
+    [now] = of(
+        Announce, job.tell(FailureReported(worker=2, generation=0, reason="closed", step=6, published=5))
+    )
     assert not now.ahead and now.generation.number == 1
 
 
@@ -202,23 +206,23 @@ def test_a_switch_that_does_not_come_is_entered_at_its_limit() -> None:
 
 def test_a_move_without_a_spare_starts_a_worker_and_waits_for_it() -> None:
     job = training(spares=0, slots=4)
-    [start] = of(StartWorker, job.tell(MoveRequested(rank=1)))
+    [start] = of(StartWorker, job.tell(MigrationRequested(rank=1)))
     assert job.machine.state.moves.by_rank[1].waits == f"worker {start.worker} to start"
-    [lend] = of(Lend, job.tell(WorkerParked(worker=start.worker, readiness="warm")))
+    [lend] = of(ServeMigration, job.tell(WorkerIdle(worker=start.worker, readiness="warm")))
     assert (lend.worker, lend.target) == (1, start.worker)
 
 
 @pytest.mark.parametrize(
     ("request_", "text"),
     [
-        (MoveRequested(rank=9), "there is no rank 9"),
-        (MoveRequested(rank=1, to="nowhere"), "there is no node nowhere"),
-        (MoveRequested(rank=1, to="a"), "node a is full"),
+        (MigrationRequested(rank=9), "there is no rank 9"),
+        (MigrationRequested(rank=1, to="nowhere"), "there is no node nowhere"),
+        (MigrationRequested(rank=1, to="a"), "node a is full"),
         (DrainRequested(node="nowhere"), "there is no node nowhere"),
         (UndrainRequested(node="a"), "node a is not being drained"),
     ],
 )
-def test_what_cannot_be_done_has_a_reason(request_: MoveRequested, text: str) -> None:
+def test_what_cannot_be_done_has_a_reason(request_: MigrationRequested, text: str) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     assert text in str(job.machine.refusal(request_))
     job.tell(request_)
@@ -229,25 +233,25 @@ def test_a_move_to_a_named_node_goes_there_and_nowhere_else() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 1}, world_size=4, shards="xxxx")
     workers = job.machine.state.members.workers
     for rank, node in ((0, "d"), (1, "c")):
-        [lend] = of(Lend, job.tell(MoveRequested(rank=rank, to=node)))
+        [lend] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, to=node)))
         assert workers[lend.target].node == node
-    assert "node d is full" in str(job.machine.refusal(MoveRequested(rank=2, to="d")))
+    assert "node d is full" in str(job.machine.refusal(MigrationRequested(rank=2, to="d")))
 
 
 def test_a_job_in_setup_or_in_observation_moves_nothing() -> None:
     young = Job(JobMachine(JobConfig(world_size=1)))
     young.tell(AgentJoined(node="here", slots=1))
-    assert "in its setup" in str(young.machine.refusal(MoveRequested(rank=0)))
+    assert "in its setup" in str(young.machine.refusal(MigrationRequested(rank=0)))
     watching = training(observe=True)
-    assert "observe" in str(watching.machine.refusal(MoveRequested(rank=0)))
+    assert "observe" in str(watching.machine.refusal(MigrationRequested(rank=0)))
 
 
 def test_a_drained_node_loses_all_its_ranks_together_and_gets_nothing_new() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
-    lends = of(Lend, job.tell(DrainRequested(node="b", reason="fan")))
+    lends = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
     assert [lend.worker for lend in lends] == [2, 3]
     prepared = [
-        of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
+        of(Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
         for lend in lends
     ]
     assert not of(Announce, ready(job, prepared[0])), "the ranks of one node switch together"
@@ -266,8 +270,10 @@ def test_a_drained_node_loses_all_its_ranks_together_and_gets_nothing_new() -> N
 
 def test_a_drain_that_finds_one_spare_moves_one_rank_and_says_what_the_other_waits_for() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx")
-    [lend] = of(Lend, job.tell(DrainRequested(node="b", reason="fan")))
-    [told] = of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))
+    [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [told] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    )
     [ahead] = of(Announce, ready(job, told))
     assert len(ahead.generation.donors) == 1
     assert job.machine.state.moves.by_rank[3].waits == "a spare"
@@ -275,20 +281,24 @@ def test_a_drain_that_finds_one_spare_moves_one_rank_and_says_what_the_other_wai
 
 def test_with_whole_nodes_as_the_unit_a_drain_waits_for_all_its_targets() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
-    [lend] = of(Lend, job.tell(DrainRequested(node="b", reason="fan")))
-    [told] = of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))
+    [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [told] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    )
     assert not of(Announce, ready(job, told))
 
 
 def test_with_whole_nodes_as_the_unit_a_rank_takes_its_whole_node_along_to_one_other_node() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 2}, world_size=4, shards="xxxx", replace_unit="node")
-    lends = of(Lend, job.tell(MoveRequested(rank=2, reason="hot", by="me")))
+    lends = of(ServeMigration, job.tell(MigrationRequested(rank=2, reason="hot", by="me")))
     assert [lend.worker for lend in lends] == [2, 3]
     workers = job.machine.state.members.workers
     assert {workers[lend.target].node for lend in lends} == {"d"}, "not on c, where only one has room"
-    assert not of(Lend, job.tell(MoveRequested(rank=3, reason="hot", by="me"))), "it moves already"
+    assert not of(ServeMigration, job.tell(MigrationRequested(rank=3, reason="hot", by="me"))), (
+        "it moves already"
+    )
     told = [
-        of(Prepare, job.tell(LendReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
+        of(Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
         for lend in lends
     ]
     assert not of(Announce, ready(job, told[1]))
@@ -299,7 +309,7 @@ def test_an_agent_that_comes_back_hears_of_its_moves_again() -> None:
     job = training(spares=1)
     prepare(job, 1)
     again = job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
-    assert [lend.target for lend in of(Lend, again)] == [3]
+    assert [lend.target for lend in of(ServeMigration, again)] == [3]
 
 
 def restarted(job: Job, earlier: Sequence[Action] = ()) -> Job:
@@ -309,7 +319,7 @@ def restarted(job: Job, earlier: Sequence[Action] = ()) -> Job:
     later.tell(AgentJoined(node="here", slots=4, workers=living))
     for worker in living:
         if worker not in later.generation.members:
-            later.tell(WorkerParked(worker=worker, readiness="warm"))
+            later.tell(WorkerIdle(worker=worker, readiness="warm"))
     step = 6
     later.tell(
         Progressed(
@@ -323,7 +333,7 @@ def test_a_move_that_was_asked_for_begins_anew_after_the_controllers_restart() -
     job = training(spares=1)
     prepare(job, 1)
     later = restarted(job)
-    assert [(lend.worker, lend.target) for lend in of(Lend, later.past)] == [(1, 3)]
+    assert [(lend.worker, lend.target) for lend in of(ServeMigration, later.past)] == [(1, 3)]
 
 
 def test_a_planned_generation_is_entered_after_the_controllers_restart_and_its_donor_retires() -> None:
@@ -347,11 +357,11 @@ def test_a_drain_outlives_the_controller() -> None:
 
 def test_a_node_that_is_about_to_leave_is_drained_until_it_has_left_or_joined_anew() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=3, shards="xxx")
-    [lend] = of(Lend, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
+    [lend] = of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
     assert (lend.worker, lend.target) == (2, 3)
     assert not job.tell(LeaveAnnounced(node="b", reason="SIGTERM")), "said twice"
     assert restarted(job).machine.state.moves.leaving == {"b"}
-    [told] = of(Prepare, job.tell(LendReady(worker=2, target=3, address="x:1")))
+    [told] = of(Prepare, job.tell(MigrationSourceReady(worker=2, target=3, address="x:1")))
     ready(job, told)
     vote(job, 0)
     job.resume_all(9)
@@ -366,7 +376,7 @@ def test_a_node_that_is_about_to_leave_is_drained_until_it_has_left_or_joined_an
 
 def test_a_node_that_could_not_be_drained_in_time_is_lost_like_any_other() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=3, shards="xxx")
-    assert not of(Lend, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
+    assert not of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
     job.tell(AgentLost(node="b", reason="SIGTERM"))
     assert "node b is lost: SIGTERM" in job.said() and job.machine.state.incident is not None
     assert not job.machine.state.moves.draining
@@ -384,17 +394,17 @@ def test_a_target_that_dies_while_it_is_prepared_is_no_death_of_a_rank_in_whatev
     def answer(actions: list[Action]) -> None:
         for action in actions:
             match action:
-                case Lend(worker=source, target=target):
-                    waiting.append(LendReady(worker=source, target=target, address="x:1"))
+                case ServeMigration(worker=source, target=target):
+                    waiting.append(MigrationSourceReady(worker=source, target=target, address="x:1"))
                 case Prepare(worker=target, rank=rank) if target not in dead:
-                    waiting.append(MoveReady(worker=target, rank=rank, bytes=1, seconds=0.1))
+                    waiting.append(MigrationTargetReady(worker=target, rank=rank, bytes=1, seconds=0.1))
                 case KillWorker(worker=worker):
                     waiting.append(WorkerExited(worker=worker, status=-9))
                 case Announce(generation=generation) if not dead & set(generation.members):
                     for worker in generation.ranks:
                         waiting.append(Resumed(worker=worker, generation=generation.number, step=7))
 
-    answer(job.tell(MoveRequested(rank=1)))
+    answer(job.tell(MigrationRequested(rank=1)))
     deaths = rng.randint(1, 2)
     while waiting or job.machine.state.moves.by_rank:
         move = job.machine.state.moves.by_rank.get(1)

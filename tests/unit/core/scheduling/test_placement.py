@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from keepstep.core.actions import Announce, StartWorker
-from keepstep.core.events import AgentJoined, WorkerParked
+from keepstep.core.events import AgentJoined, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from tests.unit.core.harness import Job, of
 
@@ -27,7 +27,7 @@ def test_ranks_follow_the_users_order_whoever_joins_first(order: tuple[str, ...]
         job.tell(NODES[name])
     places = {one.worker: (one.node, one.slot) for one in of(StartWorker, job.past)}
     for worker in places:
-        job.tell(WorkerParked(worker=worker, readiness="warm"))
+        job.tell(WorkerIdle(worker=worker, readiness="warm"))
     job.let_time_pass(1.0)
     assert len(of(Announce, job.past)) == 1
     ranks = [places[worker] for worker in job.generation.ranks]

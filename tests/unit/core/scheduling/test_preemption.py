@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from keepstep.core.actions import Announce, FindLender, GiveBack, Persist, StartWorker, TakeMachine
+from keepstep.core.actions import (
+    Announce,
+    FindPreemptible,
+    Persist,
+    PreemptMachine,
+    ReturnMachine,
+    StartWorker,
+)
 from keepstep.core.events import (
     AgentJoined,
     AgentLost,
-    LenderFound,
+    MachinePreempted,
     MachineReturned,
-    MachineTaken,
-    MoveRequested,
-    WorkerParked,
+    MigrationRequested,
+    PreemptibleFound,
+    WorkerIdle,
 )
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.scheduling.preemption import ASK_AGAIN_S, JOIN_LIMIT_S
@@ -29,24 +36,26 @@ def lacking(**config) -> Job:
 
 
 def found(job: Job) -> list:
-    return job.tell(LenderFound(number=1, job="17", machine="n5"))
+    return job.tell(PreemptibleFound(number=1, job="17", machine="n5"))
 
 
 def test_a_rank_with_nowhere_to_go_borrows_one_machine_and_plays_there() -> None:
     job = lacking()
-    assert of(FindLender, job.past) == [FindLender(number=1)]
-    assert not of(FindLender, job.let_time_pass(20.0)), "one at a time"
+    assert of(FindPreemptible, job.past) == [FindPreemptible(number=1)]
+    assert not of(FindPreemptible, job.let_time_pass(20.0)), "one at a time"
     told = found(job)
-    assert of(TakeMachine, told) == [TakeMachine(number=1, machine="n5", lent_job="17", node="borrowed-1")]
+    assert of(PreemptMachine, told) == [
+        PreemptMachine(number=1, machine="n5", lent_job="17", node="borrowed-1")
+    ]
     [note] = [body for body in job.persisted("note") if body.get("stage") == "taking"]
     assert (note["lent_job"], note["machine"]) == ("17", "n5"), "written down before it is done"
-    job.tell(MachineTaken(number=1, agent_job="18", seconds=0.2))
+    job.tell(MachinePreempted(number=1, agent_job="18", seconds=0.2))
     [start] = of(StartWorker, job.tell(AgentJoined(node="borrowed-1", slots=1, labels=SPARE)))
     assert start.node == "borrowed-1"
-    [announced] = of(Announce, job.tell(WorkerParked(worker=start.worker, readiness="warm")))
+    [announced] = of(Announce, job.tell(WorkerIdle(worker=start.worker, readiness="warm")))
     assert announced.generation.ranks == (0, start.worker)
-    [back] = of(GiveBack, job.tell(AgentLost(node="borrowed-1", reason="scancel")))
-    assert back == GiveBack(number=1, lent_job="17", agent_job="18")
+    [back] = of(ReturnMachine, job.tell(AgentLost(node="borrowed-1", reason="scancel")))
+    assert back == ReturnMachine(number=1, lent_job="17", agent_job="18")
     job.tell(MachineReturned(number=1))
     assert "n5 is given back: job 17 may run again" in job.said()
 
@@ -55,16 +64,18 @@ def test_a_job_that_ends_owes_what_it_has() -> None:
     job = lacking()
     assert not job.machine.to_give_back()
     found(job)
-    job.tell(MachineTaken(number=1, agent_job="18"))
+    job.tell(MachinePreempted(number=1, agent_job="18"))
     job.tell(AgentJoined(node="borrowed-1", slots=1, labels=SPARE))
-    assert job.machine.to_give_back() == [GiveBack(number=1, lent_job="17", agent_job="18")]
+    assert job.machine.to_give_back() == [ReturnMachine(number=1, lent_job="17", agent_job="18")]
 
 
 def test_an_idle_machine_is_borrowed_from_nobody() -> None:
     job = lacking()
-    [take] = of(TakeMachine, job.tell(LenderFound(number=1, machine="n5")))
+    [take] = of(PreemptMachine, job.tell(PreemptibleFound(number=1, machine="n5")))
     assert (take.machine, take.lent_job) == ("n5", "") and "n5 is idle, and is borrowed" in job.said()
-    [back] = of(GiveBack, job.tell(MachineTaken(number=1, agent_job="18", detail="it was taken by somebody")))
+    [back] = of(
+        ReturnMachine, job.tell(MachinePreempted(number=1, agent_job="18", detail="it was taken by somebody"))
+    )
     assert (back.lent_job, back.agent_job) == ("", "18")
     job.tell(MachineReturned(number=1))
     assert job.said().endswith("n5 is given back")
@@ -72,20 +83,20 @@ def test_an_idle_machine_is_borrowed_from_nobody() -> None:
 
 def test_a_lender_without_a_machine_is_asked_again_after_a_while() -> None:
     job = lacking()
-    job.tell(LenderFound(number=1, detail="no job is there"))
+    job.tell(PreemptibleFound(number=1, detail="no job is there"))
     assert "no machine can be borrowed: no job is there" in job.said()
-    assert not of(FindLender, job.let_time_pass(ASK_AGAIN_S - 1))
-    assert of(FindLender, job.let_time_pass(2)) == [FindLender(number=2)]
+    assert not of(FindPreemptible, job.let_time_pass(ASK_AGAIN_S - 1))
+    assert of(FindPreemptible, job.let_time_pass(2)) == [FindPreemptible(number=2)]
 
 
 def test_a_machine_that_cannot_be_taken_or_whose_agent_does_not_come_is_given_back() -> None:
     job = lacking()
     found(job)
-    assert of(GiveBack, job.tell(MachineTaken(number=1, detail="Invalid job id")))
+    assert of(ReturnMachine, job.tell(MachinePreempted(number=1, detail="Invalid job id")))
     job = lacking()
     found(job)
-    job.tell(MachineTaken(number=1, agent_job="18"))
-    [back] = of(GiveBack, job.let_time_pass(JOIN_LIMIT_S + 1))
+    job.tell(MachinePreempted(number=1, agent_job="18"))
+    [back] = of(ReturnMachine, job.let_time_pass(JOIN_LIMIT_S + 1))
     assert back.agent_job == "18"
     job.tell(MachineReturned(number=1, detail="the command hangs"))
     assert "job 17 was not released, somebody must do it: the command hangs" in job.said()
@@ -98,11 +109,11 @@ def test_a_restarted_controller_gives_back_what_its_forerunner_was_about_to_take
     later = Job(JobMachine.resume(job.machine.config, entries))
     later.tell(AgentJoined(node="a", slots=1, workers=(0,)))
     assert [one.lent_job for one in later.machine.to_give_back()] == ["17"]
-    assert any(one.lent_job == "17" for one in of(GiveBack, later.let_time_pass(JOIN_LIMIT_S + 1)))
+    assert any(one.lent_job == "17" for one in of(ReturnMachine, later.let_time_pass(JOIN_LIMIT_S + 1)))
 
 
 def test_a_move_without_a_target_borrows_too_and_a_job_without_a_lender_asks_nobody() -> None:
     job = training(world_size=2, spares=0, borrows=True)
-    assert of(FindLender, job.tell(MoveRequested(rank=0)))
+    assert of(FindPreemptible, job.tell(MigrationRequested(rank=0)))
     job = training(world_size=2, spares=0)
-    assert not of(FindLender, job.tell(MoveRequested(rank=0)))
+    assert not of(FindPreemptible, job.tell(MigrationRequested(rank=0)))

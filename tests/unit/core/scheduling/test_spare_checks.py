@@ -20,8 +20,8 @@ from keepstep.core.events import (
     LinkMeasured,
     SpareChecked,
     StateDescribed,
-    UsageRefused,
-    WorkerParked,
+    UsageRejected,
+    WorkerIdle,
 )
 from keepstep.core.faults import CheckFault, is_check_fault, parse_check_fault
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -183,7 +183,7 @@ def test_mode_observe_asks_spares_again_and_makes_them_good() -> None:
 def park_next(job: Job) -> tuple[int, bool]:
     """The next spare parks warm. Its number, and whether it is told to rehearse."""
     number = start_next(job)
-    return number, bool(of(StandBy, job.tell(WorkerParked(worker=number, readiness="warm"))))
+    return number, bool(of(StandBy, job.tell(WorkerIdle(worker=number, readiness="warm"))))
 
 
 def test_after_three_spares_in_a_row_that_failed_their_rehearsal_spares_stay_warm() -> None:
@@ -191,7 +191,7 @@ def test_after_three_spares_in_a_row_that_failed_their_rehearsal_spares_stay_war
     job.die(2, status=77, phase="SETUP")
     number, rehearses = park_next(job)
     assert rehearses
-    job.tell(UsageRefused(worker=number, message="no such sampler"))
+    job.tell(UsageRejected(worker=number, message="no such sampler"))
     job.die(number, status=2, phase="SETUP")
     assert "spares stay warm" not in job.said()
     number, rehearses = park_next(job)
@@ -214,7 +214,7 @@ def test_a_hot_spare_between_failed_rehearsals_and_deaths_in_init_count_for_noth
         job.die(number, status=77, phase="SETUP")
         number, rehearses = park_next(job)
         assert rehearses
-    job.tell(WorkerParked(worker=number, readiness="hot"))
+    job.tell(WorkerIdle(worker=number, readiness="hot"))
     for phase in ("PARKED", "SETUP", "SETUP", "PARKED"):
         job.die(number, phase=phase)
         number, rehearses = park_next(job)
@@ -226,7 +226,7 @@ def test_spares_that_are_refused_before_they_park_are_not_started_without_end() 
     job.die(2)
     for _ in range(3):
         number = start_next(job)
-        job.tell(UsageRefused(worker=number, message="there is no train.py"))
+        job.tell(UsageRejected(worker=number, message="there is no train.py"))
         job.die(number, status=127)
     assert not of(StartWorker, job.let_time_pass(60))
     assert "the last 3 spares died while starting: no more are started" in job.said()
@@ -239,7 +239,7 @@ def of_two_nodes() -> Job:
     job = training(world_size=2, spares=0, slots=2)
     job.tell(AgentJoined(node="other", slots=1))
     job.machine.state.members.start("other", 0)
-    job.tell(WorkerParked(worker=2, readiness="warm"))
+    job.tell(WorkerIdle(worker=2, readiness="warm"))
     job.tell(good(2))
     return job
 
@@ -289,7 +289,7 @@ def test_a_spare_behind_a_link_that_was_slow_once_comes_after_all_others() -> No
     job = of_two_nodes()
     job.tell(AgentJoined(node="third", slots=1))
     job.machine.state.members.start("third", 0)
-    job.tell(WorkerParked(worker=3, readiness="warm"))
+    job.tell(WorkerIdle(worker=3, readiness="warm"))
     job.tell(LinkMeasured(node="other", to="here", bytes_per_s=1_000_000))
     job.die(1)
     job.let_time_pass(0.1)

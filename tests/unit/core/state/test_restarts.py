@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keepstep.core.actions import StartWorker
-from keepstep.core.events import Progressed, WorkerParked
+from keepstep.core.events import Progressed, WorkerIdle
 from tests.unit.core.harness import of, training
 
 
@@ -28,6 +28,6 @@ def test_recoveries_without_spares(
         if len(started) < ranks_lost:
             break
         for one in started:
-            job.tell(WorkerParked(worker=one.worker, readiness="warm"))
+            job.tell(WorkerIdle(worker=one.worker, readiness="warm"))
         job.resume_all(step + 1)
     assert job.generation.number == recoveries

@@ -18,7 +18,7 @@ import pytest
 
 from keepstep.agent.peers.client import call
 from keepstep.core.actions import Announce
-from keepstep.core.events import KeeperMissed, KeeperRegained
+from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.trainer.distributed.store import AgentStore, StoreCut
@@ -175,11 +175,11 @@ def test_a_stopped_keeper_costs_one_deadline_and_is_told_once(tmp_path: Path, ag
     assert not any(rank.gate() for _ in range(50))
     # One deadline, not fifty; later gates wait again only after a growing pause.
     assert time.monotonic() - started_s < 50 * 0.3 / 3
-    assert [type(one) for one in rank.told[told:]] == [KeeperMissed]
+    assert [type(one) for one in rank.told[told:]] == [BackupMissed]
     assert rank.told[-1].reason == "b did not acknowledge them within 0.3 s"
     other.send(signal.SIGCONT)
     rank.until_kept()
-    assert isinstance(rank.told[-1], KeeperRegained)
+    assert isinstance(rank.told[-1], BackupRegained)
     # What was left out meanwhile has been sent again, as far as it can still be wanted.
     assert all(other.kept(rank.lineage(step)) for step in range(rank.step - 2, rank.step + 1))
     rank.page.close()

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from keepstep.core.events import Resumed, ScriptFailed, VerdictReached, WorkerParked
+from keepstep.core.events import RecoveryPlanned, Resumed, ScriptFailed, WorkerIdle
 from keepstep.errors import ProtectionError
 from keepstep.trainer.runtime.agent_client import Identity, Link
 from keepstep.wire import codec, framing
-from keepstep.wire.messages import Fenced, Fetch, Fetched, Hello, JournalKept, LastWordHeard, Welcome
+from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
 
 WAIT_S = 20.0
 
@@ -93,11 +93,11 @@ def resumed(generation: int) -> Resumed:
 def test_a_new_agent_hears_the_newest_of_each_kind_in_the_old_order(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
-    verdict = VerdictReached(
+    verdict = RecoveryPlanned(
         worker=3, generation=1, target=4, course="keep", reason="", connect_s=0.0, vote_s=0.0
     )
-    journal = JournalKept(worker=3, rank=0, data=b"j")
-    sent = [WorkerParked(worker=3, readiness="warm"), journal, resumed(0), verdict, resumed(1)]
+    journal = ReplayLogStored(worker=3, rank=0, data=b"j")
+    sent = [WorkerIdle(worker=3, readiness="warm"), journal, resumed(0), verdict, resumed(1)]
     for message in sent:
         assert link.send(message)
     assert [agent.next() for _ in sent] == sent
@@ -138,7 +138,7 @@ def test_the_last_word_of_a_failing_script_waits_until_an_agent_has_heard_it(pat
     assert agent.next() == failed
     delivered.join(0.2)
     assert delivered.is_alive(), "nobody has said that it was heard"
-    agent.send(LastWordHeard())
+    agent.send(ExitReasonReceived())
     delivered.join(WAIT_S)
     assert not delivered.is_alive()
     agent.die()
