@@ -17,8 +17,8 @@ from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
 from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.client.incident_view import story
 from keepstep.client.job import Job, JobElsewhere, NoAnswer, fetch
+from keepstep.client.views.incident import story
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 

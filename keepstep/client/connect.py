@@ -113,3 +113,8 @@ def check_way(meeting: Meeting, endpoint: Endpoint) -> None:
             "--advertise ADDRESS, one of the machine's own that this one reaches (not the outside address of a "
             "translating router, NAT), or open the firewall between them"
         ) from None
+
+
+def page_of(url: str) -> str:
+    """A controller's address as people give it to commands. `url`: where its agents connect."""
+    return url.removesuffix("/agent").replace("ws", "http", 1)

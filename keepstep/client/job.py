@@ -8,12 +8,13 @@ from __future__ import annotations
 import http.client
 import json
 import shlex
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.connect import connection_to
+from keepstep.client.connect import connection_to, page_of
 from keepstep.config.addresses import parse_join
 from keepstep.core.replicas.rules import past_replicas
 from keepstep.errors import KeepstepError, UsageError
@@ -24,6 +25,9 @@ from keepstep.ledger.store import Entry, LedgerReader
 
 ASK_TIMEOUT_S = 5.0
 MAX_ANSWER_BYTES = 64 << 20
+WATCH_INTERVAL_S = 0.5
+
+Warn = Callable[[str], None]  # shows a one-line message to the user
 
 
 class NoAnswer(KeepstepError):  # noqa: N818 - an outcome: the job may just have ended
@@ -73,11 +77,6 @@ def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False
             f"--join {where} --token-file FILE` asks from any node"
         )
     return run
-
-
-def page_of(url: str) -> str:
-    """A controller's address as people give it to commands. `url`: where its agents connect."""
-    return url.removesuffix("/agent").replace("ws", "http", 1)
 
 
 def ask(address: Address, path: str) -> Any:
@@ -159,7 +158,7 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
     if status["state"] == "lost" and isinstance(job, RunDirectory):
         status |= {"state": "unreachable" if silence else "lost", "silence": silence, "again": job.again()}
         status |= {"ranks_beside": job.ranks_beside(), "ran_here": job.ran_here()}
-        from keepstep.launcher.failover import who_goes_on  # much of the controller comes with it
+        from keepstep.client.discovery import who_goes_on  # much of the controller comes with it
 
         status |= who_goes_on(job, entries)
     return status
@@ -200,3 +199,33 @@ def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]
     assert isinstance(job, RunDirectory)
     with LedgerReader(job.ledger) as reader:
         return None, tuple(reader.entries()), silence
+
+
+def watch_status(job: Job, most: int | None, warn: Warn) -> Iterator[dict[str, Any]]:
+    """The job's state again and again, the last time when no controller answers any more."""
+    seen = False
+    while True:
+        try:
+            now = status_of(job, most)
+        except NoAnswer as error:
+            if not seen:
+                raise
+            warn(f"{error}: the job has ended, or its controller is away")
+            return
+        yield now
+        if not now["live"]:
+            return
+        seen = True
+        time.sleep(WATCH_INTERVAL_S)
+
+
+def find_incident(job: Job, number: int) -> dict[str, Any]:
+    """Return the incident with this number. Raises UsageError if the job has no such incident."""
+    listed = incidents_of_run(job)
+    incident = next((one for one in listed if one["number"] == number), None)
+    if incident is None:
+        known = (
+            f"it has 1 to {len(listed)}" if len(listed) > 1 else f"it has {'only 1' if listed else 'none'}"
+        )
+        raise UsageError(f"there is no incident {number} in {job}: {known}")
+    return incident

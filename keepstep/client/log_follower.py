@@ -10,11 +10,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import typer
-
 from keepstep.agent.logs.reader import Line, Query, workers_with_logs
-from keepstep.cli.commands.logs import left_behind, nodes_now, tell_elsewhere, tell_missing
-from keepstep.client.job import Job, JobElsewhere, NoAnswer, status_of
+from keepstep.client.job import Job, JobElsewhere, NoAnswer, Warn, status_of
+from keepstep.client.log_query import left_behind, nodes_now, tell_elsewhere, tell_missing
 from keepstep.client.logs import Story, Stream, from_files, from_node
 
 INTERVAL_S = 0.5
@@ -28,10 +26,11 @@ ELSEWHERE_LIMIT_S = 60.0  # most likely the job has ended, and no ledger lies he
 class Follower:
     """Shows the lines of one job with `show`, each once."""
 
-    def __init__(self, found: Job, query: Query, show: Callable[[Line], None]) -> None:
+    def __init__(self, found: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
         self._found = found
         self._query = query
         self._show = show
+        self._warn = warn
         self._nodes: dict[str, Stream] = {}
         self._files = None if isinstance(found, JobElsewhere) else Stream("", from_files(found.path, query))
         self._story = Story([self._files] if self._files is not None else [])
@@ -83,7 +82,7 @@ class Follower:
 
     def _tell_failed(self) -> None:
         failed = {name for name, stream in self._nodes.items() if stream.failed}
-        tell_missing(self._nodes[name] for name in sorted(failed - self._missing))
+        tell_missing([self._nodes[name] for name in sorted(failed - self._missing)], self._warn)
         self._missing = failed
 
     def _gives_up(self, status: Mapping[str, Any] | None) -> bool:
@@ -91,7 +90,7 @@ class Follower:
         now_s = time.monotonic()
         if self._away_since_s is None:
             self._away_since_s = now_s
-            typer.echo("keepstep: the controller is away: lines go on when it is back", err=True)
+            self._warn("the controller is away: lines go on when it is back")
         away_s = now_s - self._away_since_s
         if status is None:
             if away_s >= ELSEWHERE_LIMIT_S:
@@ -110,15 +109,12 @@ class Follower:
     def _show_rest(self) -> None:
         """The job is over: its last lines, finished or not, as far as they lie here."""
         if isinstance(self._found, JobElsewhere):
-            typer.echo(
-                f"keepstep: {self._found} answers no more: its last lines lie in the run directories",
-                err=True,
-            )
+            self._warn(f"{self._found} answers no more: its last lines lie in the run directories")
             return
         last = Stream("", from_files(self._found.path, dataclasses.replace(self._query, whole=False)))
         last.cursors = self._story.cursors()
-        brought = [] if self._nodes else left_behind(self._found, self._query)
+        brought = [] if self._nodes else left_behind(self._found, self._query, self._warn)
         for line in Story([last, *brought]).lines():
             self._show(line)
         if self._nodes:  # their lines were shown as they came
-            tell_elsewhere(self._found, self._query, "perhaps without the last lines of")
+            tell_elsewhere(self._found, self._query, self._warn, "perhaps without the last lines of")

@@ -6,14 +6,14 @@ several lines; the last one counts.
 
 from __future__ import annotations
 
-import json
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
+
+from keepstep.client.report_files import ReportEntry, ReportFiles
 
 HEAD = ("step", "generation", "worker", "time_s")
 
@@ -28,6 +28,13 @@ class Line:
     worker: int
     time_s: float
     values: Mapping[str, float]
+
+    @staticmethod
+    def from_entry(entry: ReportEntry, ignored: Collection[str] = ()) -> Line:
+        """Build a line from a report entry, leaving out the values named in `ignored`."""
+        fields = entry.fields
+        values = {name: value for name, value in fields.items() if name not in HEAD and name not in ignored}
+        return Line(rank=entry.rank, values=values, **{name: fields[name] for name in HEAD})
 
     @property
     def loss(self) -> float | None:
@@ -70,48 +77,28 @@ class ReportReader:
     """Reads a run's reports piece by piece: each `poll` returns only what is new."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._folder = run_dir / "reports"
-        self._offsets: dict[Path, int] = {}
+        self._files = ReportFiles(run_dir)
         self.reports = Reports()
 
     def poll(self) -> list[Line]:
         """The step lines written since the last call, oldest first."""
-        new: list[Line] = []
-        for path in sorted(self._folder.glob("rank-*.jsonl")):
-            rank = int(path.stem.removeprefix("rank-"))
-            with path.open("rb") as file:
-                file.seek(self._offsets.get(path, 0))
-                data = file.read()
-            whole, newline, _ = data.rpartition(b"\n")  # a line still being written is left for later
-            self._offsets[path] = self._offsets.get(path, 0) + len(whole) + len(newline)
-            for text in whole.splitlines():
-                line = self._take(rank, text)
-                if line is not None:
-                    new.append(line)
+        new = [line for entry in self._files.poll() if (line := self._take(entry)) is not None]
+        self.reports.unreadable_lines = self._files.torn_lines
         return sorted(new, key=lambda line: line.time_s)
 
-    def _take(self, rank: int, text: bytes) -> Line | None:
-        try:
-            entry: dict[str, Any] = json.loads(text)
-        except ValueError:  # torn by a death in mid-write
-            self.reports.unreadable_lines += 1
-            return None
-        if entry.pop("final", False):
+    def _take(self, entry: ReportEntry) -> Line | None:
+        rank, fields = entry.rank, entry.fields
+        if fields.get("final"):
             self.reports.finals[rank] = Final(
-                rank=rank, step=entry["step"], digest=entry["digest"], tensors=entry.get("tensors", {})
+                rank=rank, step=fields["step"], digest=fields["digest"], tensors=fields.get("tensors", {})
             )
-            return None
-        if entry.pop("fingerprint", False):
-            return None
-        if entry.pop("resumed", False):
-            self.reports.commits.setdefault(rank, []).append(
-                Line(rank=rank, values={}, **{name: entry[name] for name in HEAD})
-            )
-            return None
-        head = {name: entry.pop(name) for name in HEAD}
-        line = Line(rank=rank, values=entry, **head)
-        self.reports.lines.setdefault(rank, []).append(line)
-        return line
+        elif fields.get("resumed"):
+            self.reports.commits.setdefault(rank, []).append(Line.from_entry(entry, ignored=fields))
+        elif not fields.get("fingerprint"):
+            line = Line.from_entry(entry)
+            self.reports.lines.setdefault(rank, []).append(line)
+            return line
+        return None
 
 
 def read_reports(run_dir: Path) -> Reports:
@@ -160,9 +147,13 @@ def compare(reference: Reports, run: Reports) -> Comparison:
     return Comparison(identical=not difference, steps=steps, ranks=len(ranks), difference=difference)
 
 
+def float_bits(value: float) -> bytes:
+    """Return the bit pattern of a value, so that 0.0 and -0.0 differ and a NaN equals itself."""
+    return struct.pack("<d", value)
+
+
 def _bits(values: Mapping[str, float]) -> dict[str, bytes]:
-    """As bytes, so that 0.0 and -0.0 differ and a NaN equals itself."""
-    return {name: struct.pack("<d", value) for name, value in values.items()}
+    return {name: float_bits(value) for name, value in values.items()}
 
 
 def _first_difference(reference: Reports, run: Reports) -> str:

@@ -9,17 +9,15 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keepstep.agent.control.failover import ENTRIES, ESTATE
 from keepstep.config.policy_file import write_policy
 from keepstep.core.failover.election import Council
+from keepstep.core.policy.rules import Policy
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
-
-if TYPE_CHECKING:
-    from keepstep.config.options import RunOptions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,42 +37,14 @@ class Estate:
     entries: Path
 
 
-def kit_of(options: RunOptions, spec: JobSpec, port: int) -> dict[str, Any]:
-    """What `read_estate` finds again on another node, as JSON takes it. `port`: where our controller listens."""
-    settings = {
-        "nnodes": options.nnodes,
-        "nproc_per_node": options.ranks_per_node,
-        "spares": options.spares,
-        "replace_unit": options.replace_unit,
-        "mode": options.mode,
-        "spare_timeout": options.spare_timeout_s,
-        "spare_check": options.spare_check_s,
-        "spare_memory": options.spare_memory_bytes,
-        "fill_grace": options.fill_grace_s,
-        "slurm_borrow": options.slurm_borrow,
-        "slurm_partition": options.slurm_partition or None,
-        "shutdown_timeout": options.stop_grace_s,
-        "max_restarts": options.max_restarts,
-        "hang_timeout": options.hang_timeout_s,
-        "replica_check_steps": options.replica_check_steps,
-        "timeouts": ",".join(f"{name}={value}" for name, value in options.timeouts.items()) or None,
-        "state_transport": options.state_transport,
-        "signals_to_handle": ",".join(one.name for one in options.signals),
-        "takeover_timeout": options.takeover_s,
-        "record_limit": options.record_limit_bytes,
-        "record_ack": options.record_ack_s,
-        "preload": options.preload,
-        "tee": options.tee,
-        "redirects": options.redirects,
-        "open_metrics": "yes" if options.telemetry.open_metrics else None,
-        "webhook": options.telemetry.webhook,
-    }
-    told = {name: str(value) for name, value in settings.items() if value is not None}
-    beside = "" if options.node is None else options.node.name or ""
+def kit_of(
+    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, beside: str, port: int
+) -> dict[str, Any]:
+    """Return the controller's part of the failover state as JSON values. See `Estate` for the arguments."""
     return {
         "spec": as_json(spec),
-        "settings": told,
-        "policy": write_policy(options.policy),
+        "settings": dict(settings),
+        "policy": write_policy(policy),
         "beside": beside,
         "port": port,
     }

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.config.settings import DEFAULT_FILE, SOURCES
+from keepstep.config.parsers import SOURCES
+from keepstep.config.settings import CONFIG_VARIABLE, DEFAULT_FILE
 from keepstep.errors import UsageError
 
 
@@ -66,7 +67,7 @@ def choose_sources(
 ) -> SourceOptions:
     """Resolve and check. Raises UsageError with one line."""
     named: tuple[str, ...] = settings["sources"]
-    table = _table(given.get("config") or environ.get("KEEPSTEP_CONFIG"), directory)
+    table = _table(given.get("config") or environ.get(CONFIG_VARIABLE), directory)
     if named == ("none",):
         return SourceOptions((), settings=table)
     if named == ("auto",):

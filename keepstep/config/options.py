@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import importlib.util
-import os
 import re
 import secrets
-import shutil
 import signal
 import socket
 import time
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field, replace
-from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
 from typing import Any, Literal
 
@@ -23,7 +19,14 @@ from keepstep.config.failover_state import Estate
 from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, choose_sources
 from keepstep.config.node_rank import find_node_rank
 from keepstep.config.policy_file import read_policy
-from keepstep.config.settings import DEFAULT_SIGNALS, resolve
+from keepstep.config.script_check import Launch, check_script
+from keepstep.config.settings import (
+    DEFAULT_SIGNALS,
+    FAILURE_GRACE_S,
+    SIGNAL_GRACE_S,
+    failover_settings,
+    resolve,
+)
 from keepstep.config.telemetry import Telemetry, choose_metrics, choose_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.policy.rules import Policy
@@ -31,10 +34,7 @@ from keepstep.core.replicas.formatting import counted
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
-Launch = Literal["script", "module", "program"]
 LOOPBACK = "127.0.0.1"
-# Defaults of --shutdown-timeout. After a failure, ranks blocked in a collective have nothing to wait for.
-SIGNAL_GRACE_S, FAILURE_GRACE_S = 30.0, 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,11 +109,12 @@ class RunOptions:
     telemetry: Telemetry
     node: NodeOptions | None
     estate: Estate | None = None
-    hang_timeout_s: float | None = None
-    replica_check_steps: int = 100
-    timeouts: Mapping[str, float] = field(default_factory=dict)
-    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
-    signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
+    hang_timeout_s: float | None
+    replica_check_steps: int
+    timeouts: Mapping[str, float]
+    state_transport: Literal["auto", "nccl", "tcp"]
+    signals: tuple[signal.Signals, ...]
+    failover_settings: Mapping[str, str]  # inherited by a replacement controller
     env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
     rank_inferred: bool = False  # --node-rank was not given
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
@@ -127,15 +128,6 @@ class RunOptions:
     def joins(self) -> bool:
         """Whether the controller is another node's."""
         return self.node_rank > 0
-
-
-def as_typed(parameters: Mapping[str, Any]) -> dict[str, str | None]:
-    """A command's flags as text; one that was not given is absent, a switch that is off is None."""
-    return {
-        key: (None if value is False else str(value))
-        for key, value in parameters.items()
-        if value is not None
-    }
 
 
 def choose(
@@ -201,7 +193,7 @@ def choose(
         spare_memory_bytes=settings["spare_memory"],
         fill_grace_s=settings["fill_grace"],
         slurm_borrow=settings["slurm_borrow"],
-        slurm_partition=settings["slurm_partition"],
+        slurm_partition=settings["slurm_partition"] or "",
         stop_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
         max_restarts=settings["max_restarts"],
         hang_timeout_s=settings["hang_timeout"],
@@ -218,6 +210,9 @@ def choose(
         trust=trust,
         telemetry=choose_telemetry(settings, environ),
         node=node,
+        failover_settings=failover_settings(
+            {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
+        ),
         signals=settings["signals_to_handle"],
         env=exported(
             given,
@@ -356,52 +351,6 @@ def format_host(host: str) -> str:
 
 def _stays_here(bind: Endpoint) -> bool:
     return is_loopback(bind.host) or bind.host == "localhost"
-
-
-def check_script(script: str, launch: Launch) -> None:
-    """Raises UsageError when there is nothing there that could be started."""
-    if launch == "module":
-        _check_module(script)
-        return
-    if launch == "program":
-        if shutil.which(script) is None:
-            raise UsageError(f"there is no program {script} that can be run")
-        return
-    path = Path(script)
-    if not path.exists():
-        raise UsageError(f"there is no script {script}")
-    if not path.is_file():
-        raise UsageError(f"{script} is not a file: name the training script")
-    if not os.access(path, os.R_OK):
-        raise UsageError(f"cannot read {script}: permission denied")
-
-
-def _check_module(name: str) -> None:
-    """Finds it as `python -m` does, but imports nothing: a package's own code may be long or loud."""
-    top, *parts = name.split(".")
-    try:
-        # The worker's directory is on its path, the launcher's need not be.
-        spec = PathFinder.find_spec(top, [str(Path.cwd())]) or importlib.util.find_spec(top)
-    except (ImportError, ValueError):
-        spec = None
-    if spec is None:
-        raise UsageError(f"there is no module {name}")
-    folders = [Path(folder) for folder in spec.submodule_search_locations or ()]
-    for depth, part in enumerate(parts, 1):
-        is_file = _has_module(folders, part)
-        folders = [folder / part for folder in folders if (folder / part).is_dir()]
-        if not folders and not (is_file and depth == len(parts)):
-            raise UsageError(
-                f"there is no module {name}: {'.'.join([top, *parts[: depth - 1]])} has no {part}"
-            )
-        if is_file and not _has_module(folders, "__init__"):
-            folders = []  # a file beats a folder that is no regular package
-    if folders and not _has_module(folders, "__main__"):
-        raise UsageError(f"{name} is a package without __main__: name the module in it that trains")
-
-
-def _has_module(folders: Iterable[Path], name: str) -> bool:
-    return any((folder / f"{name}{suffix}").is_file() for folder in folders for suffix in all_suffixes())
 
 
 def make_job_name(script: str) -> str:

@@ -1,305 +1,116 @@
-"""Settings of run, controller and agent, resolved once: argument beats environment beats file beats default.
+"""The settings of `keepstep run`, `controller` and `agent`.
 
-Every setting stands in one table with its check. A wrong value is one line that names where it came from.
+`SETTINGS` is the only definition of each setting. Flags, help pages, environment variables, file keys, the
+failover state and the restart command are derived from it. A flag overrides the environment, which
+overrides the file, which overrides the default.
 """
 
 from __future__ import annotations
 
-import os
 import signal
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
-from keepstep.config.addresses import Endpoint, parse_endpoint
-from keepstep.config.gpu_count import visible_gpus
-from keepstep.config.units import duration_s
-from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
+from keepstep.config import parsers
+from keepstep.config.parsers import MAX_RANKS, SOURCES
+from keepstep.core.timeouts import DRAIN
 from keepstep.errors import UsageError, in_short
-from keepstep.wire.shared_memory import MOST_RECORD_BYTES
 
 DEFAULT_FILE = "keepstep.toml"
-MAX_RANKS = 4096
+CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)  # always handled
 DEFAULT_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
-_NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
+# Defaults of --shutdown-timeout. After a failure, ranks blocked in a collective have nothing to wait for.
+SIGNAL_GRACE_S, FAILURE_GRACE_S = 30.0, 5.0
 
-# Health sources (keepstep.monitor), in the order of docs/health.md.
-SOURCES = ("host", "kernel", "nvml", "report", "prometheus", "infiniband", "slurm", "kubernetes")
-
-Parse = Callable[[str], Any]
-
-
-# ---- checks: text in, value out; ValueError says what was expected -----------------------------------
+RUN_ONLY = ("run",)
+JOB_COMMANDS = ("run", "controller")
+NODE_COMMANDS = ("run", "agent")
+ALL_COMMANDS = ("run", "controller", "agent")
 
 
-def whole(least: int, most: int = 1_000_000) -> Parse:
-    """A whole number within bounds."""
+class Group(Enum):
+    """The headings under which flags are listed, in order."""
 
-    def parse(text: str) -> int:
-        try:
-            number = int(text)
-        except ValueError:
-            raise ValueError(f"must be a whole number, not {text!r}") from None
-        if number < least:
-            raise ValueError(f"must be {least} or more, not {number}")
-        if number > most:
-            raise ValueError(f"must be {most} or less, not {number}")
-        return number
-
-    return parse
+    JOB = "General"
+    SPARES = "Spares"
+    RECOVERY = "Recovery"
+    CLUSTER = "Cluster"
+    SECURITY = "Security"
+    LOGGING = "Logging"
+    MONITORING = "Monitoring"
+    SHUTDOWN = "Shutdown"
+    TORCHRUN = "torchrun compatibility"
 
 
-def seconds(text: str) -> float:
-    """A span of time in seconds, not negative."""
-    try:
-        number = float(text)
-    except ValueError:
-        raise ValueError(f"must be a number of seconds, not {text!r}") from None
-    if not 0 <= number < 1e9:
-        raise ValueError(f"must be 0 or more seconds, not {text}")
-    return number
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flag:
+    """A command-line flag.
 
-
-def duration(text: str) -> float:
-    """Seconds, or a duration with units such as 10min."""
-    try:
-        return seconds(str(duration_s(text, "")) if text.strip()[-1:].isalpha() else text)
-    except (UsageError, ValueError):
-        raise ValueError(f"must be a duration such as 90, 90s or 10min, not {text!r}") from None
-
-
-def timeouts(text: str) -> dict[str, float]:
-    """Seconds by name, from a list such as members=30min,vote=300."""
-    found: dict[str, float] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        name, equals, value = (piece.strip() for piece in part.partition("="))
-        if not equals or name not in RULES:
-            raise ValueError(f"must be NAME=DURATION pairs with names from {', '.join(RULES)}, not {part!r}")
-        if name in found:
-            raise ValueError(f"names {name} twice")
-        found[name] = duration(value)
-        if not 0 < found[name] <= MAX_TIMEOUT_S:
-            raise ValueError(f"must be above 0 and at most {MAX_TIMEOUT_S:.0f} seconds, not {part!r}")
-    return found
-
-
-def one_of(*choices: str) -> Parse:
-    """One of a few words."""
-
-    def parse(text: str) -> str:
-        if text not in choices:
-            raise ValueError(f"must be {' or '.join(choices)}, not {text!r}")
-        return text
-
-    return parse
-
-
-def size(text: str) -> int:
-    """Bytes, with an optional KiB, MiB or GiB (K, M, G)."""
-    units = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-    digits = text.strip().lower().removesuffix("b").removesuffix("i").strip()
-    unit = digits[-1:] if digits[-1:].isalpha() else ""
-    number = digits.removesuffix(unit).strip()
-    if unit not in units or not number.isdecimal():
-        raise ValueError(f"must be a size such as 4MiB, not {text!r}")
-    return int(number) * units[unit]
-
-
-def partition(text: str) -> str:
-    """The name of a Slurm partition."""
-    if not text or not all(c.isalnum() or c in "-_." for c in text) or text.startswith("-"):
-        raise ValueError(f"must be the name of a partition, not {text!r}")
-    return text
-
-
-def modules(text: str) -> str:
-    """Names of Python modules, separated by commas."""
-    names = [name.strip() for name in text.split(",") if name.strip()]
-    for name in names:
-        if not all(part.isidentifier() for part in name.split(".")):
-            raise ValueError(f"must be names of Python modules, such as torch,transformers, not {name!r}")
-    return ",".join(names)
-
-
-def signal_name(text: str) -> signal.Signals:
-    """A signal that a process can be sent and can catch, with or without SIG."""
-    name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
-    if name not in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
-        raise ValueError(f"must be TERM, INT, HUP, QUIT, USR1 or USR2, not {text!r}")
-    return signal.Signals[name]
-
-
-def signal_names(text: str) -> tuple[signal.Signals, ...]:
-    """Comma-separated signals that a launcher can forward, with or without SIG."""
-    found = []
-    for part in text.split(","):
-        name = "SIG" + part.strip().upper().removeprefix("SIG")
-        if name not in signal.Signals.__members__ or name[3:] in _NOT_FORWARDED:
-            raise ValueError(f"must be signals such as SIGTERM,SIGUSR1, not {part!r}")
-        found.append(signal.Signals[name])
-    return tuple(found)
-
-
-def record_size(text: str) -> int:
-    """A record's limit."""
-    value = size(text)
-    if not 4096 <= value <= MOST_RECORD_BYTES:
-        raise ValueError(f"must be between 4KiB and 8MiB, not {text}")
-    return value
-
-
-def ranks_per_node(text: str) -> int:
-    """torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
-    if text in ("cpu", "gpu", "auto"):
-        gpus = 0 if text == "cpu" else visible_gpus()
-        if text == "gpu" and not gpus:
-            raise ValueError("is gpu, but this machine shows no NVIDIA GPU")
-        return gpus or len(os.sched_getaffinity(0))
-    try:
-        return int(whole(1, MAX_RANKS)(text))
-    except ValueError as error:
-        raise ValueError(f"{error} (or cpu, gpu, auto)" if "whole" in str(error) else str(error)) from None
-
-
-def streams(text: str) -> str:
-    """torchrun's -t and -r: 0..3 for all, or SLOT:STREAMS pairs such as 0:1,1:3."""
-    parts = text.split(",")
-    for part in parts:
-        slot, colon, value = part.rpartition(":")
-        if (
-            value not in ("0", "1", "2", "3")
-            or (colon and not slot.isdecimal())
-            or (not colon and len(parts) > 1)
-        ):
-            raise ValueError(f"must be 0, 1, 2 or 3, or pairs such as 0:1,1:3, not {text!r}")
-    return text
-
-
-def nodes(text: str) -> int:
-    """torchrun's --nnodes, as far as it is one number."""
-    least, colon, most = text.partition(":")
-    if colon and least.strip() != most.strip() and least.strip().isdecimal() and most.strip().isdecimal():
-        raise ValueError(
-            f"is {text}: give one number, since the world never shrinks or grows (a lost node is replaced by spares)"
-        )
-    return int(whole(1, MAX_RANKS)(least.strip() if colon else text))
-
-
-def endpoint(text: str) -> Endpoint:
-    """HOST:PORT; torchrun's port when there is none."""
-    return parse_endpoint(text)
-
-
-def labels(text: str) -> dict[str, str]:
-    """rack=r1,zone=a: what placement goes by."""
-    found: dict[str, str] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        key, equals, value = (piece.strip() for piece in part.partition("="))
-        plain = all(c.isascii() and (c.isalnum() or c in "-_.") for c in key + value)
-        if not equals or not key or not value or not plain or max(len(key), len(value)) > 64:
-            raise ValueError(f"must be KEY=VALUE pairs such as rack=r1,zone=a, not {part!r}")
-        if found.setdefault(key, value) != value:
-            raise ValueError(f"names {key} twice")
-    return found
-
-
-def node_name(text: str) -> str:
-    """A node's name is also a file's name, hence as plain as a job's."""
-    return job_name(text)
-
-
-def yes_or_no(text: str) -> bool:
-    """A switch in a file or a variable."""
-    words = {
-        "1": True,
-        "true": True,
-        "yes": True,
-        "on": True,
-        "0": False,
-        "false": False,
-        "no": False,
-        "off": False,
-    }
-    if text.lower() not in words:
-        raise ValueError(f"must be yes or no, not {text!r}")
-    return words[text.lower()]
-
-
-def job_name(text: str) -> str:
-    """Part of file names under /dev/shm, hence plain and short."""
-    if not text or len(text) > 64 or not all(c.isascii() and (c.isalnum() or c in "-_.") for c in text):
-        raise ValueError(f"must be 1 to 64 letters, digits, - _ or ., not {text!r}")
-    if text.startswith("."):
-        raise ValueError(f"must not begin with a dot: {text!r}")
-    return text
-
-
-def address(text: str) -> str:
-    """An address or a name of this machine."""
-    bare = text.strip().removeprefix("[").removesuffix("]")
-    if not bare or any(c.isspace() or c in "/,[]" for c in bare):
-        raise ValueError(f"must be an address of this machine, not {text!r}")
-    return bare
-
-
-def web_address(text: str) -> str:
-    """Where messages are posted to."""
-    parts = urlsplit(text)
-    if parts.scheme not in ("http", "https") or not parts.hostname or any(c.isspace() for c in text):
-        raise ValueError(f"must be an http:// or https:// address, not {text!r}")
-    if parts.username is not None or parts.password is not None:
-        raise ValueError("must not hold a name or password: use --webhook-secret-file")
-    return text
-
-
-def sources(text: str) -> tuple[str, ...]:
-    """Health sources by name; auto: all whose needs are met; none."""
-    names = tuple(filter(None, (part.strip() for part in text.split(","))))
-    for name in names:
-        if name not in (*SOURCES, "auto", "none"):
-            raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {name[:40]!r}")
-    if not names or (len(names) > 1 and {"auto", "none"} & set(names)):
-        raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {text!r}")
-    return names
-
-
-def folder(text: str) -> Path:
-    """A path that is not empty."""
-    if not text.strip():
-        raise ValueError("must name a directory")
-    return Path(text).expanduser()
-
-
-# ---- the table ----------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """`name` is the flag without dashes, the file's key, and (upper case, KEEPSTEP_ before) the variable.
-
-    `torchrun`: torchrun reads the same from a variable of its own (PET_ before), which is understood too.
+    Attributes:
+        name: The long flag without its leading dashes.
+        group: The heading under which it is listed.
+        commands: The commands that accept it.
+        description: The help text, without the default. A flag without one is hidden.
+        metavar: The placeholder for its value, which gives the unit. Empty for a switch.
+        short: The one-letter spelling, such as "-t".
+        default_text: The default, written as a user would give it.
+        unset: What applies when the flag is omitted and has no `default_text`, in words.
     """
 
     name: str
-    parse: Parse
-    default: Any
-    torchrun: bool = False
-    fallback: str = ""  # another variable of torchrun, read last
+    group: Group
+    commands: tuple[str, ...]
+    description: str = ""
+    metavar: str = ""
+    short: str = ""
+    default_text: str = ""
+    unset: str = ""
 
     @property
     def key(self) -> str:
         return self.name.replace("-", "_")
 
     @property
+    def default_help(self) -> str:
+        """The default as shown to users; empty if there is none."""
+        return self.default_text or self.unset
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Setting(Flag):
+    """A flag that can also be set by an environment variable or in the `[run]` table of the settings file.
+
+    Attributes:
+        parse: Converts text to the value. Raises ValueError.
+        unset_value: The value when the setting is omitted and has no `default_text`.
+        torchrun: Whether torchrun's PET_ variable is read when the KEEPSTEP_ variable is not set.
+        fallback: Another torchrun variable, read last.
+        failover: Whether a controller that replaces a failed one inherits the value.
+        format: Converts the value back to text for the failover state, or to None to omit it.
+    """
+
+    parse: parsers.Parse
+    unset_value: Any = None
+    torchrun: bool = False
+    fallback: str = ""
+    failover: bool = False
+    format: Callable[[Any], str | None] = str
+
+    @property
+    def default(self) -> Any:
+        return self.parse(self.default_text) if self.default_text else self.unset_value
+
+    @property
     def variable(self) -> str:
         return f"KEEPSTEP_{self.key.upper()}"
 
     def from_environment(self, environ: Mapping[str, str]) -> tuple[str | None, str]:
-        """Text and the variable that it stands in."""
+        """Return the setting's text (None if it is not set) and the name of the variable that was read."""
         if self.torchrun and self.variable not in environ:
             for foreign in (f"PET_{self.key.upper()}", self.fallback):
                 if foreign and environ.get(foreign):
@@ -308,65 +119,549 @@ class Setting:
 
 
 SETTINGS = (
-    Setting("nproc-per-node", ranks_per_node, 1, torchrun=True),
-    Setting("nnodes", nodes, 1, torchrun=True),
-    Setting("node-rank", whole(0, MAX_RANKS), None, torchrun=True),
-    Setting("rdzv-endpoint", endpoint, None, torchrun=True),
-    Setting("bind", endpoint, None),
-    Setting("advertise", address, None),
-    Setting("peer-port", whole(0, 65_535), 0),
-    Setting("labels", labels, {}),
-    Setting("spare-node", yes_or_no, False),
-    Setting("replace-unit", one_of("rank", "node"), "rank"),
-    Setting("join-timeout", seconds, 600.0),
-    Setting("isolation-timeout", seconds, 600.0),
-    Setting("takeover-timeout", seconds, 15.0),
-    Setting("token-file", folder, None),
-    Setting("tls-cert", folder, None),
-    Setting("tls-key", folder, None),
-    Setting("tls-ca", folder, None),
-    Setting("spares", whole(0, MAX_RANKS), 0),
-    Setting("slots", whole(1, 2 * MAX_RANKS), None),
-    Setting("mode", one_of("run", "observe"), "run"),
-    Setting("spare-timeout", seconds, 600.0),
-    Setting("spare-check", seconds, 3600.0),
-    Setting("spare-memory", size, 0),
-    Setting("fill-grace", seconds, 5.0),
-    Setting("slurm-borrow", partition, None),
-    Setting("slurm-partition", partition, ""),
-    Setting("hang-timeout", duration, None),
-    Setting("timeouts", timeouts, {}),
-    Setting("state-transport", one_of("auto", "nccl", "tcp"), "auto"),
-    Setting("replica-check-steps", whole(0, 1000), 100),
-    Setting("max-restarts", whole(0), None, torchrun=True),
-    Setting("log-dir", folder, None),
-    Setting("record-limit", record_size, 4 << 20),
-    Setting("record-ack", seconds, 0.2),
-    Setting("preload", modules, ""),
-    Setting("controller-port", whole(0, 65_535), 0),
-    Setting("metrics-port", whole(1, 65_535), None),
-    Setting("metrics-bind", address, "127.0.0.1"),
-    Setting("policy", folder, None),
-    Setting("open-metrics", yes_or_no, False),
-    Setting("sources", sources, ("auto",)),
-    Setting("webhook", web_address, None),
-    Setting("webhook-secret-file", folder, None),
-    Setting("ledger-key", folder, None),
-    Setting("shutdown-timeout", seconds, None, torchrun=True, fallback="TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
-    Setting("signals-to-handle", signal_names, DEFAULT_SIGNALS, torchrun=True),
-    Setting("numa-binding", one_of("node", "socket", "exclusive", "core-complex"), None, torchrun=True),
-    Setting("drain-grace", seconds, None),
-    Setting("drain-signal", signal_name, signal.SIGTERM),
-    Setting("tee", streams, "0", torchrun=True),
-    Setting("redirects", streams, "0", torchrun=True),
+    Setting(
+        name="nproc-per-node",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        parse=parsers.ranks_per_node,
+        metavar="N",
+        default_text="1",
+        description="Ranks per node: a number, cpu (one per core), gpu (one per GPU) or auto (gpu if "
+        "there are GPUs, otherwise cpu).",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="nnodes",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        parse=parsers.nodes,
+        metavar="N",
+        default_text="1",
+        description="Number of nodes that run ranks.",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="mode",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        parse=parsers.one_of("run", "observe"),
+        metavar="MODE",
+        default_text="run",
+        description="Either run, or observe to log recovery decisions without acting on them.",
+        failover=True,
+    ),
+    Setting(
+        name="preload",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        parse=parsers.modules,
+        metavar="MODULES",
+        unset="none",
+        description="Comma-separated Python modules that each node imports once, before it forks its "
+        "workers.",
+        unset_value="",
+        failover=True,
+    ),
+    Setting(
+        name="slots",
+        group=Group.JOB,
+        commands=NODE_COMMANDS,
+        parse=parsers.whole(1, 2 * MAX_RANKS),
+        metavar="N",
+        unset="ranks + spares on one node, ranks per node on several, 1 for keepstep agent",
+        description="Maximum number of workers (ranks and spares) on this node.",
+    ),
+    Setting(
+        name="numa-binding",
+        group=Group.JOB,
+        commands=NODE_COMMANDS,
+        parse=parsers.one_of("node", "socket", "exclusive", "core-complex"),
+        metavar="MODE",
+        unset="none",
+        description="Bind each worker to CPUs near its GPU: node, socket, exclusive or core-complex.",
+        torchrun=True,
+    ),
+    Setting(
+        name="spares",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.whole(0, MAX_RANKS),
+        metavar="N",
+        default_text="0",
+        description="Number of idle workers kept ready to replace a failed rank.",
+        failover=True,
+    ),
+    Setting(
+        name="spare-node",
+        group=Group.SPARES,
+        commands=NODE_COMMANDS,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="Use this node's slots for spares only.",
+    ),
+    Setting(
+        name="spare-timeout",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="600",
+        description="How long a failed rank waits for a replacement worker before the job exits.",
+        failover=True,
+    ),
+    Setting(
+        name="spare-check",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="3600",
+        description="Interval between self-tests of an idle spare; 0 tests it only at startup.",
+        failover=True,
+    ),
+    Setting(
+        name="spare-memory",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.size,
+        metavar="SIZE",
+        default_text="0",
+        description="Memory that a hot spare may hold, such as 8GiB. Spares that need more stay warm; 0 "
+        "means no limit.",
+        failover=True,
+    ),
+    Setting(
+        name="fill-grace",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="5",
+        description="Time between SIGTERM and SIGKILL when a backfill job is evicted from its slot.",
+        failover=True,
+    ),
+    Setting(
+        name="slurm-borrow",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.partition,
+        metavar="NAME",
+        unset="none",
+        description="Slurm partition whose jobs are preempted and requeued when a rank has no spare.",
+        failover=True,
+    ),
+    Setting(
+        name="slurm-partition",
+        group=Group.SPARES,
+        commands=JOB_COMMANDS,
+        parse=parsers.partition,
+        metavar="NAME",
+        unset="Slurm's default partition",
+        description="Slurm partition in which agents start on the nodes freed by --slurm-borrow.",
+        failover=True,
+    ),
+    Setting(
+        name="replace-unit",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.one_of("rank", "node"),
+        metavar="UNIT",
+        default_text="rank",
+        description="What to replace after a failure: rank, or node for all ranks of the node.",
+        failover=True,
+    ),
+    Setting(
+        name="max-restarts",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.whole(0),
+        metavar="N",
+        unset="only crash loops are limited",
+        description="Maximum number of workers started because no spare was available.",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="hang-timeout",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.duration,
+        metavar="DURATION",
+        unset="10min",
+        description="Replace a worker that is idle this long while other ranks wait for it, such as 90s "
+        "or 30min; 0 disables this.",
+        failover=True,
+    ),
+    Setting(
+        name="timeouts",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.timeouts,
+        metavar="LIST",
+        unset="scaled with step time and state size",
+        description="Fixed timeouts for recovery and migration, such as members=30min,switch=300.",
+        unset_value={},
+        failover=True,
+        format=lambda timeouts: ",".join(f"{name}={value}" for name, value in timeouts.items()) or None,
+    ),
+    Setting(
+        name="state-transport",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.one_of("auto", "nccl", "tcp"),
+        metavar="NAME",
+        default_text="auto",
+        description="How GPU state is copied: nccl, tcp, or auto (nccl unless TLS is on).",
+        failover=True,
+    ),
+    Setting(
+        name="replica-check-steps",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.whole(0, 1000),
+        metavar="N",
+        default_text="100",
+        description="Compare all replicated state between ranks within this many steps; 0 disables the "
+        "periodic comparison.",
+        failover=True,
+    ),
+    Setting(
+        name="record-limit",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.record_size,
+        metavar="SIZE",
+        default_text="4MiB",
+        description="Largest per-rank state record stored inline, from 4KiB to 8MiB. Larger state is "
+        "stored in chunks.",
+        failover=True,
+    ),
+    Setting(
+        name="record-ack",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="0.2",
+        description="How long the commit barrier waits for the backup node to acknowledge per-rank state.",
+        failover=True,
+    ),
+    Setting(
+        name="rdzv-endpoint",
+        group=Group.CLUSTER,
+        commands=RUN_ONLY,
+        parse=parsers.endpoint,
+        metavar="HOST:PORT",
+        description="Address of node 0. Use the same value on every node.",
+        torchrun=True,
+    ),
+    Setting(
+        name="node-rank",
+        group=Group.CLUSTER,
+        commands=RUN_ONLY,
+        parse=parsers.whole(0, MAX_RANKS),
+        metavar="R",
+        unset="detected",
+        description="Index of this node. Node 0 hosts the controller; nodes numbered --nnodes or higher "
+        "hold only spares.",
+        torchrun=True,
+    ),
+    Setting(
+        name="bind",
+        group=Group.CLUSTER,
+        commands=JOB_COMMANDS,
+        parse=parsers.endpoint,
+        metavar="HOST:PORT",
+        unset="--rdzv-endpoint on several nodes, otherwise a free port on 127.0.0.1",
+        description="Address on which the controller listens.",
+    ),
+    Setting(
+        name="controller-port",
+        group=Group.CLUSTER,
+        commands=RUN_ONLY,
+        parse=parsers.whole(0, 65_535),
+        metavar="PORT",
+        default_text="0",
+        description="Controller port on 127.0.0.1 for a single-node job; 0 picks a free port.",
+    ),
+    Setting(
+        name="advertise",
+        group=Group.CLUSTER,
+        commands=NODE_COMMANDS,
+        parse=parsers.address,
+        metavar="ADDR",
+        unset="the local address that routes to the controller",
+        description="Address at which other nodes reach this node.",
+    ),
+    Setting(
+        name="peer-port",
+        group=Group.CLUSTER,
+        commands=NODE_COMMANDS,
+        parse=parsers.whole(0, 65_535),
+        metavar="PORT",
+        default_text="0",
+        description="Port on which this node's agent listens for other nodes; 0 picks a free port.",
+    ),
+    Setting(
+        name="labels",
+        group=Group.CLUSTER,
+        commands=NODE_COMMANDS,
+        parse=parsers.labels,
+        metavar="KEY=VALUE,...",
+        unset="none",
+        description="Node labels, such as rack=r1,zone=a. Placement treats zone and rack as failure domains.",
+        unset_value={},
+    ),
+    Setting(
+        name="join-timeout",
+        group=Group.CLUSTER,
+        commands=NODE_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="600",
+        description="How long this node waits for the controller at startup.",
+    ),
+    Setting(
+        name="isolation-timeout",
+        group=Group.CLUSTER,
+        commands=NODE_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="600",
+        description="How long this node keeps training without a controller before it stops its workers.",
+    ),
+    Setting(
+        name="takeover-timeout",
+        group=Group.CLUSTER,
+        commands=JOB_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        default_text="15",
+        description="How long the controller may be unreachable before another node replaces it; 0 "
+        "disables failover.",
+        failover=True,
+    ),
+    Setting(
+        name="token-file",
+        group=Group.SECURITY,
+        commands=ALL_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="File with the job token, which all nodes share.",
+    ),
+    Setting(
+        name="tls-cert",
+        group=Group.SECURITY,
+        commands=ALL_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="This node's certificate (PEM). Enables TLS; requires --tls-key and --tls-ca.",
+    ),
+    Setting(
+        name="tls-key",
+        group=Group.SECURITY,
+        commands=ALL_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="Private key (PEM) for --tls-cert.",
+    ),
+    Setting(
+        name="tls-ca",
+        group=Group.SECURITY,
+        commands=ALL_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="Certificate (PEM) of the authority that signed the certificates of all nodes.",
+    ),
+    Setting(
+        name="ledger-key",
+        group=Group.SECURITY,
+        commands=JOB_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="Ed25519 private key (PEM) that signs the ledger head every hour.",
+    ),
+    Setting(
+        name="log-dir",
+        group=Group.LOGGING,
+        commands=ALL_COMMANDS,
+        parse=parsers.folder,
+        metavar="DIR",
+        unset="keepstep-runs/JOB",
+        description="Run directory, which holds logs, reports and the controller's ledger.",
+    ),
+    Setting(
+        name="tee",
+        group=Group.LOGGING,
+        commands=JOB_COMMANDS,
+        parse=parsers.streams,
+        metavar="STREAMS",
+        default_text="0",
+        description="Worker streams written to both the console and the log files: 0 (none), 1 (stdout), "
+        "2 (stderr), 3 (both), or per slot, such as 0:1,1:3.",
+        short="-t",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="redirects",
+        group=Group.LOGGING,
+        commands=JOB_COMMANDS,
+        parse=parsers.streams,
+        metavar="STREAMS",
+        default_text="0",
+        description="Worker streams written only to the log files, in the same format as --tee.",
+        short="-r",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="metrics-port",
+        group=Group.MONITORING,
+        commands=NODE_COMMANDS,
+        parse=parsers.whole(1, 65_535),
+        metavar="PORT",
+        unset="none",
+        description="Port on which this node's agent serves Prometheus metrics.",
+    ),
+    Setting(
+        name="metrics-bind",
+        group=Group.MONITORING,
+        commands=NODE_COMMANDS,
+        parse=parsers.address,
+        metavar="ADDR",
+        default_text="127.0.0.1",
+        description="Address on which --metrics-port listens.",
+    ),
+    Setting(
+        name="open-metrics",
+        group=Group.MONITORING,
+        commands=ALL_COMMANDS,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="Let processes on this machine read /metrics without a token.",
+        failover=True,
+        format=lambda enabled: "yes" if enabled else None,
+    ),
+    Setting(
+        name="sources",
+        group=Group.MONITORING,
+        commands=NODE_COMMANDS,
+        parse=parsers.sources,
+        metavar="LIST",
+        default_text="auto",
+        description=f"Health sources on this node: auto, none, or a comma-separated list of {', '.join(SOURCES)}.",
+    ),
+    Setting(
+        name="policy",
+        group=Group.MONITORING,
+        commands=JOB_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        unset="the built-in policy",
+        description="Health policy file, in the format that keepstep policy show prints.",
+    ),
+    Setting(
+        name="webhook",
+        group=Group.MONITORING,
+        commands=JOB_COMMANDS,
+        parse=parsers.web_address,
+        metavar="URL",
+        description="URL that receives a POST request when an incident starts or ends, and when the job "
+        "ends.",
+        failover=True,
+    ),
+    Setting(
+        name="webhook-secret-file",
+        group=Group.MONITORING,
+        commands=JOB_COMMANDS,
+        parse=parsers.folder,
+        metavar="FILE",
+        description="File with the secret that signs webhook requests.",
+    ),
+    Setting(
+        name="shutdown-timeout",
+        group=Group.SHUTDOWN,
+        commands=ALL_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        description="Time between forwarding a signal to the workers and SIGKILL.",
+        unset=f"{SIGNAL_GRACE_S:g}, or {FAILURE_GRACE_S:g} after a failure",
+        fallback="TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
+        torchrun=True,
+        failover=True,
+    ),
+    Setting(
+        name="signals-to-handle",
+        group=Group.SHUTDOWN,
+        commands=ALL_COMMANDS,
+        parse=parsers.signal_names,
+        metavar="LIST",
+        unset="SIGUSR1,SIGUSR2",
+        description="Signals that are forwarded to the ranks and start a shutdown, in addition to TERM, "
+        "INT, HUP and QUIT.",
+        unset_value=DEFAULT_SIGNALS,
+        torchrun=True,
+        failover=True,
+        format=lambda signals: ",".join(one.name for one in signals),
+    ),
+    Setting(
+        name="drain-signal",
+        group=Group.SHUTDOWN,
+        commands=NODE_COMMANDS,
+        parse=parsers.signal_name,
+        metavar="NAME",
+        default_text="TERM",
+        description="Signal that drains this node: TERM, INT, HUP, QUIT, USR1 or USR2. Not used on the "
+        "controller's node.",
+    ),
+    Setting(
+        name="drain-grace",
+        group=Group.SHUTDOWN,
+        commands=NODE_COMMANDS,
+        parse=parsers.seconds,
+        metavar="SECONDS",
+        description="Time allowed for migrating this node's ranks after --drain-signal; 0 stops them "
+        "without migration.",
+        unset=f"scaled with the workload, at least {DRAIN.minimum_s:g}",
+    ),
+)
+SETTINGS_BY_KEY = {setting.key: setting for setting in SETTINGS}
+
+# Read from the command line only. Agents set KEEPSTEP_JOB and KEEPSTEP_NODE for their workers, and a job
+# started from within a worker must not inherit those names.
+ARGUMENTS_ONLY = (
+    Setting(
+        name="job",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        parse=parsers.job_name,
+        metavar="NAME",
+        unset="the script name and start time",
+        description="Job name.",
+    ),
+    Setting(
+        name="node",
+        group=Group.CLUSTER,
+        commands=("agent",),
+        parse=parsers.node_name,
+        metavar="NAME",
+        unset="derived from its address",
+        description="Name of this node, unique within the job.",
+    ),
 )
 
 
-# Arguments only: agents set KEEPSTEP_JOB and KEEPSTEP_NODE for their workers, and a job started from
-# within a worker must not take its names from there.
-JOB = Setting("job", job_name, None)
-NODE = Setting("node", node_name, None)
-ARGUMENTS_ONLY = (JOB, NODE)
+def failover_settings(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings that a replacement controller inherits, as text that `resolve` accepts."""
+    texts = {
+        setting.key: setting.format(values[setting.key])
+        for setting in SETTINGS
+        if setting.failover and values[setting.key] is not None
+    }
+    return {key: text for key, text in texts.items() if text is not None}
 
 
 def resolve(
@@ -376,7 +671,7 @@ def resolve(
     config: str | None = None,
 ) -> dict[str, Any]:
     """Every setting's value by key. Raises UsageError naming the source of the first wrong one."""
-    file, from_file = _read_file(config or environ.get("KEEPSTEP_CONFIG"), directory)
+    file, from_file = _read_file(config or environ.get(CONFIG_VARIABLE), directory)
     values: dict[str, Any] = {}
     for setting in (*SETTINGS, *ARGUMENTS_ONLY):
         text, source = arguments.get(setting.key), f"--{setting.name}"
@@ -410,9 +705,8 @@ def _read_file(named: str | None, directory: Path) -> tuple[Path, Mapping[str, A
     table = content.get("run", {})
     if not isinstance(table, dict):
         raise UsageError(f"{path}: run must be a table")
-    known = {setting.key for setting in SETTINGS}
     given = {key.replace("-", "_"): value for key, value in table.items()}
-    unknown = sorted(given.keys() - known)
+    unknown = sorted(given.keys() - SETTINGS_BY_KEY.keys())
     if unknown:
         raise UsageError(f"{path}: unknown setting {unknown[0]} in [run]")
     return path, given

@@ -10,7 +10,7 @@ import signal
 import socket
 from collections.abc import Iterable, Mapping
 
-from keepstep.config.settings import whole, yes_or_no
+from keepstep.config.parsers import whole, yes_or_no
 from keepstep.errors import UsageError
 
 # Flag -> why it has no effect. Said once, the job starts.

@@ -2,10 +2,6 @@
 
 The two speak as if they were machines apart. Here is only what surrounds them: run
 directory, signals, the terminal, and an order of leaving that forgets nobody.
-
-The agent beside the controller, in the launcher's own process: whether others could find it where it is to listen.
-
-Asked before anything is made, so that a wrong command is one line. It starts nothing.
 """
 
 from __future__ import annotations
@@ -28,8 +24,9 @@ from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers import limits
+from keepstep.client.views.status import MAX_ROWS, draw_table, progress_line
 from keepstep.config import gpu_count, numa
-from keepstep.config.addresses import is_address, is_loopback, is_wildcard, own_address
+from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import NodeOptions, RunOptions
 from keepstep.config.script_scan import calls_init
 from keepstep.config.settings import STOP_SIGNALS
@@ -46,10 +43,10 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher import failover
+from keepstep.launcher.addresses import advertised, refuse_taken_ports
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.health_sources import watch_of
 from keepstep.launcher.restart_command import command_again
-from keepstep.launcher.status_view import MAX_ROWS, draw_table, progress_line, summary
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import Heads
 from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
@@ -59,40 +56,6 @@ from keepstep.wire.messages import JobSpec
 
 if TYPE_CHECKING:
     from keepstep.controller.webhook import Webhook
-
-
-def advertised(options: RunOptions, bound: str) -> str:
-    """The address under which this node's workers are found. Raises UsageError when others could not reach it."""
-    endpoint = options.endpoint
-    if endpoint is None or options.node is None:
-        return bound
-    loops_back = is_loopback(bound) and not is_address(endpoint.host) and endpoint.host != "localhost"
-    if loops_back and options.nnodes > 1:
-        raise UsageError(
-            f"{endpoint.host} is {bound} on this machine (see /etc/hosts), where no other node can reach it: "
-            "give the machine's address to --rdzv-endpoint, or --bind ADDRESS:PORT here"
-        )
-    if options.node.advertise is not None:
-        return own_address(options.node.advertise, "--advertise")
-    if not is_wildcard(bound):
-        return bound
-    if is_wildcard(endpoint.host):
-        raise UsageError(f"--bind {options.bind} does not say this node's address: give --advertise ADDRESS")
-    return own_address(endpoint.host, "--rdzv-endpoint")
-
-
-def refuse_taken_ports(node: NodeOptions | None, advertise: str) -> None:
-    """Raises UsageError when the agent could not listen where the command line wants it to."""
-    if node is None:
-        return
-    asked = [("--peer-port", advertise, node.peer_port)]
-    if node.metrics is not None:
-        asked.append(("--metrics-port", node.metrics.host, node.metrics.port))
-    for flag, host, port in asked:
-        try:
-            bind(host, port).close()
-        except UsageError as error:
-            raise UsageError(f"{flag}: {error}") from None
 
 
 AGENT_END_TIMEOUT_S = 20.0
@@ -457,3 +420,14 @@ def _spec(options: RunOptions) -> JobSpec:
         state_transport=options.state_transport,
         judged_above=judged_above(options.policy),
     )
+
+
+def summary(controller: Controller, code: int, head: str, seconds: float) -> str:
+    """The job's last line: how it ended, what it cost, and the ledger's hash to hold it against."""
+    incidents = controller.incidents.all()
+    lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
+    again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)
+    count = counted(len(incidents), "incident")
+    what = f"{count}, {counted(lost, 'step')} lost, {again} recomputed" if incidents else "no incident"
+    ended = "finished" if code == 0 else f"ended with exit code {code}"
+    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; ledger head {head[:16]}"

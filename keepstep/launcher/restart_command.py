@@ -10,10 +10,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from keepstep.config.settings import SETTINGS
+from keepstep.config.settings import CONFIG_VARIABLE, SETTINGS
 from keepstep.config.torchrun_flags import SWITCHES, VALUES
-
-CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
 
 
 def command_again(

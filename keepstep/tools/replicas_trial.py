@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.config.options import check_script
+from keepstep.config.script_check import check_script
 from keepstep.core.replicas.rules import ABOUT, answer
 from keepstep.core.replicas.table import Holder, ReplicaBook
 from keepstep.errors import KeepstepError, UsageError

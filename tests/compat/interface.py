@@ -27,10 +27,10 @@ from typer.main import get_command
 
 import keepstep
 from keepstep.cli import main
-from keepstep.cli.commands.demo import Outcome
 from keepstep.config.settings import SETTINGS
 from keepstep.controller.api.app import build_app
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.tools.demo.runs import Outcome
 from keepstep.tools.prove.compare import Difference
 from keepstep.tools.prove.runs import Proof
 

@@ -16,7 +16,7 @@ from tests.cuda.stub import control
 
 @pytest.mark.parametrize(("visible", "ranks"), [(None, 3), ("2,0", 2), ("GPU-01", 1), ("0,7,1", 1)])
 def test_nproc_per_node_counts_visible_gpus(stub: Lane, visible: str | None, ranks: int) -> None:
-    code = "from keepstep.config.settings import ranks_per_node; print(ranks_per_node('gpu'))"
+    code = "from keepstep.config.parsers import ranks_per_node; print(ranks_per_node('gpu'))"
     env = os.environ | {"CUDA_STUB_DEVICES": "3"} | ({"CUDA_VISIBLE_DEVICES": visible} if visible else {})
     assert int(subprocess.check_output([sys.executable, "-c", code], env=env, timeout=60)) == ranks
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from keepstep.tools.cost.analysis import Analysis
 
 COMMAND = {"context_settings": {"max_content_width": 110}}
-DEFAULT_PER_1000_NODE_DAYS = 6.5
 MOST_OVERHEAD = 10.0  # steps that take eleven times as long
 
 
@@ -56,6 +55,7 @@ def cost(
     from keepstep.config.units import duration_s, share
     from keepstep.errors import UsageError
     from keepstep.tools.cost.analysis import analyse, best_spares
+    from keepstep.tools.cost.failure_rates import job_mttf_h
     from keepstep.tools.cost.inputs import Inputs
     from keepstep.tools.cost.simulation import World
 
@@ -77,7 +77,7 @@ def cost(
         inputs = Inputs(
             gpus=gpus,
             gpu_hour=gpu_hour,
-            mttf_h=_mttf_h(given, gpus, node_gpus, job_failures_per_day),
+            mttf_h=job_mttf_h(given, gpus, node_gpus, job_failures_per_day),
             node_gpus=node_gpus,
             interval_h=time_h("--checkpoint-interval", checkpoint_interval),
             write_h=time_h("--checkpoint-write", checkpoint_write),
@@ -108,35 +108,6 @@ def cost(
         inputs = replace(inputs, spares=best_spares(inputs, unit).count)
     analysis = analyse(inputs, failures=failures, seed=seed, world=world)
     _write(analysis, json_file, html, png)
-
-
-def _mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: float) -> float:
-    """The job's mean time to failure, from the one way in which it was told."""
-    from pathlib import Path
-
-    from keepstep.config.units import duration_s
-    from keepstep.errors import UsageError
-    from keepstep.tools.cost.failure_rates import of_ledger, of_trace
-    from keepstep.tools.cost.inputs import DAY_H, FailureRate
-
-    told = [name for name, value in given.items() if value is not None]
-    if len(told) > 1:
-        raise UsageError(f"{' and '.join(told)} say the same thing: give one of them")
-    name = told[0] if told else "--failures-per-1000-node-days"
-    value: Any = given[name] if told else DEFAULT_PER_1000_NODE_DAYS
-    if name == "--failures-per-1000-node-days":
-        per_node_day = value / 1000
-    elif name == "--failures-per-gpu-hour":
-        per_node_day = value * node_gpus * DAY_H
-    elif name == "--mttf":
-        length_h = duration_s(value, "--mttf") / 3600
-        if length_h <= 0:
-            raise UsageError("--mttf must be above 0")
-        per_node_day = DAY_H / length_h / (gpus / node_gpus)
-    else:
-        read = of_ledger if name == "--ledger" else of_trace
-        per_node_day = read(Path(value)) * node_gpus * DAY_H
-    return FailureRate(per_node_day=per_node_day, per_job_day=per_job_day).mttf_h(gpus / node_gpus)
 
 
 def _write(analysis: Analysis, json_file: str | None, html: str | None, png: str | None) -> None:

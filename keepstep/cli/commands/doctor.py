@@ -5,17 +5,16 @@ Exit code 1 when something failed; a warning costs nothing but attention.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 if TYPE_CHECKING:
     from keepstep.tools.doctor.host import Check
 
-LIMIT_S = 18.0
 GPU_STATE_MB = 1000
 _STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
 
@@ -38,10 +37,8 @@ def doctor(
     state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu [{GPU_STATE_MB}].", show_default=False)] = None,
 ) -> None:  # fmt: skip
     """Check this machine (and, with --join, the network between the nodes) before a job needs it."""
-    import time
-
     from keepstep.errors import UsageError
-    from keepstep.tools.doctor.pytorch import TorchLook
+    from keepstep.tools.doctor.checks import find_controller, run_checks
 
     if gpu:
         if join or run or ranks or port:
@@ -51,22 +48,16 @@ def doctor(
         raise typer.Exit(_test_gpus(log_dir, state_mb or GPU_STATE_MB, as_json))
     if state_mb is not None:
         raise UsageError("--state-mb requires --gpu")
-    started_s = time.monotonic()
-    controller = _controller(
+    controller = find_controller(
         {"join": join, "token_file": token_file, "tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca},
         run,
     )
-    look = TorchLook()
-    try:
-        checks = _all(look, controller, slots, ranks or slots, port, log_dir, started_s + LIMIT_S)
+    checks = run_checks(controller, slots=slots, ranks=ranks or slots, ports=port, log_dir=log_dir)
+    with closing(checks):
         raise typer.Exit(_report(checks, as_json))
-    finally:
-        look.close()
 
 
 def _test_gpus(log_dir: Path, state_mb: int, as_json: bool) -> int:
-    from contextlib import closing
-
     from keepstep.tools.doctor.gpu_runs import checks
     from keepstep.tools.local_job import stoppable
 
@@ -87,48 +78,6 @@ def _report(checks: Iterable[Check], as_json: bool) -> int:
     if as_json:
         _print_json(found)
     return int(any(check.outcome == "failed" for check in found))
-
-
-def _all(
-    look: Any, controller: Any, slots: int, ranks: int, port: list[int] | None, log_dir: Path, until_s: float
-) -> Iterator[Check]:
-    from keepstep.config.addresses import RENDEZVOUS_PORT
-    from keepstep.tools.doctor import host as machine
-
-    yield from machine.versions()
-    yield machine.process_watching()
-    yield machine.stacks()
-    yield machine.shared_memory(slots, 4 << 20)
-    yield machine.sockets()
-    yield machine.file_limit(ranks, slots)
-    yield from machine.ports(port or [RENDEZVOUS_PORT], asked=bool(port))
-    yield from machine.run_directory(log_dir)
-    yield from machine.gpus()
-    if controller is not None:
-        yield from controller.checks()
-    yield from look.checks(until_s)
-
-
-def _controller(given: dict[str, str | None], run: str | None) -> Any:
-    """The controller to ask, if any. Raises UsageError for a line that means nothing."""
-    from keepstep.errors import UsageError
-    from keepstep.tools.doctor.cluster import Controller
-
-    if given["join"] and run:
-        raise UsageError("--join and --run both name a controller: give one")
-    if given["join"]:
-        from keepstep.config import options
-
-        node, endpoint = options.choose_agent(given, environ=os.environ, directory=Path.cwd())
-        assert node.trust.token is not None
-        return Controller(endpoint, node.trust.token, node.trust.tls)
-    if run is None:
-        return None
-    from keepstep.client.job import controller_of, find_run
-    from keepstep.config.addresses import parse_join
-
-    address = controller_of(find_run(run, None))
-    return Controller(parse_join(address.url)[0], address.token, address.tls)
 
 
 def _show(check: Check) -> None:

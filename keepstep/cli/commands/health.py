@@ -63,6 +63,7 @@ def report(
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
     """Through the controller, or by a file in the node's drop directory: neither waits for what follows."""
+    from keepstep.client.health_reports import drop_report
     from keepstep.client.job import request
     from keepstep.core.policy.health_report import posted, reported
     from keepstep.errors import UsageError
@@ -89,22 +90,4 @@ def report(
     if directory is None:
         request(find_job_of(ctx, run, join, token_file), "/api/signals", posted(signal))
     else:
-        _drop(directory, body)
-
-
-def _drop(directory: Path, body: dict[str, Any]) -> None:
-    """Visible at once and whole, by a rename."""
-    import json
-    import os
-    import secrets
-    import time
-
-    from keepstep.errors import UsageError
-
-    name = f"{time.time_ns()}-{os.getpid()}-{secrets.token_hex(2)}"
-    hidden = directory / f".{name}"
-    try:
-        hidden.write_text(json.dumps(body))
-        hidden.rename(directory / f"{name}.json")
-    except OSError as error:
-        raise UsageError(f"cannot write into {directory}: {error.strerror}") from None
+        drop_report(directory, body)

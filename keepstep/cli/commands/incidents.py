@@ -44,7 +44,7 @@ def incidents(
     if as_json:
         typer.echo(json.dumps(listed, indent=2))
         return
-    from keepstep.client.incident_view import in_two_lines
+    from keepstep.client.views.incident import in_two_lines
 
     if not listed:
         typer.echo(f"no incident in {found}")
@@ -72,9 +72,10 @@ def show(
     ] = None,
 ) -> None:
     """One incident: decision and reason, a timeline, who waited for whom, and where the evidence lies."""
-    from keepstep.client.incident_view import story
+    from keepstep.client.job import find_incident
+    from keepstep.client.views.incident import story
 
-    incident = _incident(find_job_of(ctx, run, join, token_file), number)
+    incident = find_incident(find_job_of(ctx, run, join, token_file), number)
     if trace is not None:
         from keepstep.tools.report.incident_trace import write_trace
 
@@ -98,23 +99,10 @@ def bundle(
 ) -> None:
     """Pack what every node kept of an incident into one .tar.gz, with a summary at its top."""
     from keepstep.client.bundle import make_bundle
+    from keepstep.client.job import find_incident
 
     found = find_job_of(ctx, run, join, token_file)
-    typer.echo(make_bundle(found, _incident(found, number), out or Path(f"incident-{number}.tar.gz")))
-
-
-def _incident(found: Any, number: int) -> dict[str, Any]:
-    from keepstep.client.job import incidents_of_run
-    from keepstep.errors import UsageError
-
-    listed = incidents_of_run(found)
-    incident = next((one for one in listed if one["number"] == number), None)
-    if incident is None:
-        known = (
-            f"it has 1 to {len(listed)}" if len(listed) > 1 else f"it has {'only 1' if listed else 'none'}"
-        )
-        raise UsageError(f"there is no incident {number} in {found}: {known}")
-    return incident
+    typer.echo(make_bundle(found, find_incident(found, number), out or Path(f"incident-{number}.tar.gz")))
 
 
 def _verify(run: Any) -> None:

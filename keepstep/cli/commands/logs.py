@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import datetime
-import re
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, find_job
+from keepstep.cli.output import warn
 
 if TYPE_CHECKING:
-    from keepstep.agent.logs.reader import Line, Query
-    from keepstep.client.job import Job
-    from keepstep.client.logs import Stream
-    from keepstep.ledger.rundir import RunDirectory
-
-MAX_NODES_NAMED = 16
-_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+    from keepstep.agent.logs.reader import Line
 
 
 def logs(
@@ -34,41 +27,23 @@ def logs(
 ) -> None:  # fmt: skip
     """Show what the workers wrote, over all nodes, in the order of time."""
     from keepstep.agent.logs.reader import Query
+    from keepstep.client.log_query import check_query, open_streams, parse_since, tell_missing
 
     found = find_job(run_dir, run, join, token_file, nodes_do=True)
     since_ns = 0 if since is None else parse_since(since, time.time())
     query = Query(rank=rank, node=node, since_ns=since_ns, whole=follow)
-    _check(found, query)
+    check_query(found, query)
     if follow:
         from keepstep.client.log_follower import Follower
 
-        Follower(found, query, lambda line: typer.echo(shown(line))).run()
+        Follower(found, query, lambda line: typer.echo(shown(line)), warn).run()
         return
     from keepstep.client.logs import Story
 
-    streams = _streams(found, query)
+    streams = open_streams(found, query, warn)
     for line in Story(streams).lines():
         typer.echo(shown(line))
-    tell_missing(streams)
-
-
-def parse_since(text: str, now_s: float) -> int:
-    """A moment as Unix time in nanoseconds. Raises UsageError."""
-    from keepstep.errors import UsageError
-
-    if found := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
-        return int((now_s - float(found[1]) * _UNITS[found[2]]) * 1e9)
-    try:
-        if re.fullmatch(r"\d\d:\d\d(:\d\d)?", text):
-            today = datetime.datetime.fromtimestamp(now_s).date().isoformat()
-            moment = datetime.datetime.fromisoformat(f"{today}T{text}")
-            if moment.timestamp() > now_s:
-                moment -= datetime.timedelta(days=1)
-        else:
-            moment = datetime.datetime.fromisoformat(text)
-    except ValueError:
-        raise UsageError(f"--since {text!r}: give 30s, 10m, 2h, 1d, 14:30 or 2026-11-30T14:30") from None
-    return int(moment.timestamp() * 1e9)
+    tell_missing(streams, warn)
 
 
 def shown(line: Line) -> str:
@@ -80,118 +55,3 @@ def shown(line: Line) -> str:
     if line.rank is not None:
         who = f"rank {line.rank} | {who} | gen {line.generation}"
     return f"{when} [{who}] {line.text}"
-
-
-def _check(found: Job, query: Query) -> None:
-    """A rank or node that the job does not have is a mistake, said at once."""
-    from keepstep.client.job import JobElsewhere, status_of
-    from keepstep.errors import UsageError
-
-    if not isinstance(found, JobElsewhere) and found.is_a_nodes:
-        _check_node(found, query)
-        return
-    status = status_of(found)
-    if query.rank is not None and query.rank >= status["world_size"]:
-        raise UsageError(f"there is no rank {query.rank}: the job has {status['world_size']}")
-    nodes = _nodes_of(found, status)
-    if query.node is not None and nodes and query.node not in nodes:
-        raise UsageError(f"there is no node {query.node}: the job has {', '.join(nodes)}")
-
-
-def _check_node(found: RunDirectory, query: Query) -> None:
-    """The same for a node's own run directory, where only the logs tell of ranks, and nothing of the job's end."""
-    from keepstep.agent.logs.reader import read_roles, workers_with_logs
-    from keepstep.errors import UsageError
-
-    if query.whole:
-        raise UsageError(
-            f"{found} is a node's run directory, which does not tell when the job ends: to follow, ask the controller "
-            "(keepstep logs -f --join HOST:PORT --token-file FILE)"
-        )
-    roles = [role for worker in workers_with_logs(found.path) for role in read_roles(found.path, worker)]
-    nodes = sorted({role.node for role in roles if role.node})
-    if query.node is not None and nodes and query.node not in nodes:
-        raise UsageError(f"{found} holds no logs of node {query.node}, only those of {', '.join(nodes)}")
-    if query.rank is not None and all(role.rank != query.rank for role in roles):
-        raise UsageError(f"{found} holds no logs of rank {query.rank}: no worker of this node has played it")
-
-
-def _nodes_of(found: Job, status: Mapping[str, Any]) -> list[str]:
-    from keepstep.client.job import JobElsewhere
-    from keepstep.client.logs import nodes_told
-
-    if not status["live"] and not isinstance(found, JobElsewhere):
-        return list(nodes_told(found))
-    return nodes_now(status)
-
-
-def nodes_now(status: Mapping[str, Any]) -> list[str]:
-    """The nodes of a living job."""
-    told = [node["node"] for node in status.get("nodes") or ()]
-    return list(dict.fromkeys([*told, *(row["node"] for row in status["workers"] if row["node"])]))
-
-
-def _streams(found: Job, query: Query) -> list[Stream]:
-    """Through the controller when a living job has several nodes, or none of its files here; else the files."""
-    from keepstep.agent.logs.reader import workers_with_logs
-    from keepstep.client.job import JobElsewhere, status_of
-    from keepstep.client.logs import Stream, from_files, from_node
-
-    if isinstance(found, JobElsewhere) or not found.is_a_nodes:
-        status = status_of(found)
-        nodes = nodes_now(status)
-        if status["live"] and (
-            len(nodes) > 1 or isinstance(found, JobElsewhere) or not workers_with_logs(found.path)
-        ):
-            wanted = [node for node in nodes if query.node in (None, node)]
-            return [Stream(node, from_node(found, node, query)) for node in wanted]
-        assert not isinstance(found, JobElsewhere)  # one that does not answer has raised
-        if not status["live"]:
-            return [Stream("", from_files(found.path, query)), *left_behind(found, query)]
-    return [Stream("", from_files(found.path, query))]
-
-
-def left_behind(found: RunDirectory, query: Query) -> list[Stream]:
-    """The last lines of nodes that have left with their logs; says so, and of whom there are none."""
-    from keepstep.client.logs import brought_here
-
-    brought = brought_here(found, query)
-    if brought:
-        typer.echo(
-            f"keepstep: of {_named([stream.name for stream in brought])} only the last lines are here: the whole logs "
-            "lie there, in each node's own run directory (keepstep logs DIR shows them)",
-            err=True,
-        )
-    tell_elsewhere(found, query, brought=[stream.name for stream in brought])
-    return brought
-
-
-def tell_elsewhere(
-    found: RunDirectory, query: Query, lacking: str = "without", brought: Collection[str] = ()
-) -> None:
-    """No controller lives that could ask the nodes: say on which of them logs lie of which nothing is here."""
-    from keepstep.client.logs import nodes_told
-
-    away = [
-        node
-        for node, here in nodes_told(found).items()
-        if not here and query.node in (None, node) and node not in brought
-    ]
-    if away:
-        typer.echo(
-            f"keepstep: {lacking} {_named(away)}, whom no controller can ask: the logs lie there, in each node's own "
-            "run directory (keepstep logs DIR shows them)",
-            err=True,
-        )
-
-
-def _named(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:MAX_NODES_NAMED]) + (", ..." if len(nodes) > MAX_NODES_NAMED else "")
-
-
-def tell_missing(streams: Iterable[Stream]) -> None:
-    """Say which living nodes gave no lines, and why."""
-    for stream in streams:
-        if stream.failed:
-            where = f"without {stream.name}, whose lines lie in its own run directory, under logs/"
-            typer.echo(f"keepstep: warning: {where}: {stream.failed}", err=True)

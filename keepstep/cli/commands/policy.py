@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from keepstep.exit_codes import EXIT_USAGE
-
-if TYPE_CHECKING:
-    from keepstep.core.events import SignalSeen
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
@@ -61,9 +58,10 @@ def try_on(
     from pathlib import Path
 
     from keepstep.core.policy.replay import replay
+    from keepstep.tools.policy_signals import read_signals
 
     count = 0
-    for at_s, decision in replay(_policy_of(policy), _signals(Path(events))):
+    for at_s, decision in replay(_policy_of(policy), read_signals(Path(events))):
         count += 1
         if as_json:
             typer.echo(json.dumps({"at_s": at_s, **decision.body()}))
@@ -83,54 +81,3 @@ def _policy_of(file: str | None) -> Any:
     from keepstep.core.policy.rules import Policy
 
     return Policy() if file is None else read_policy(Path(file))
-
-
-def _signals(path: Any) -> list[tuple[float, SignalSeen, int | None]]:
-    """Raises UsageError for the first line that is no signal."""
-    import json
-
-    from keepstep.errors import UsageError, in_short
-
-    found: list[tuple[float, SignalSeen, int | None]] = []
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {path}: {in_short(error)}") from None
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
-        try:
-            found.append(_signal(json.loads(line)))
-        except (ValueError, TypeError, KeyError, RecursionError) as error:
-            why = f"{error} is missing" if isinstance(error, KeyError) else str(error)
-            raise UsageError(f"{path}:{number}: not a recorded signal: {why}") from None
-        if len(found) > 1 and found[-1][0] < found[-2][0]:
-            raise UsageError(f"{path}:{number}: at_s goes back in time")
-    return found
-
-
-def _signal(value: Any) -> tuple[float, SignalSeen, int | None]:
-    """One line: `at_s`, the signal's fields, and `rank` where it is known."""
-    from keepstep.core.events import FLAGS, NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
-
-    if not isinstance(value, dict):
-        raise ValueError("expected a JSON object")
-    body = dict(value)
-    at_s, rank = body.pop("at_s"), body.pop("rank", None)
-    for name, one in (*body.items(), ("at_s", at_s), ("rank", rank)):
-        if name in TEXTS:
-            fine = isinstance(one, str)
-        elif name in WHOLE or name == "rank":
-            fine = one is None or (type(one) is int and one >= 0)
-        elif name in (*NUMBERS, "at_s"):
-            fine = type(one) in (int, float) or (one is None and name in ("value", "limit"))
-        elif name in FLAGS:
-            fine = isinstance(one, bool)
-        else:
-            raise ValueError(f"unknown field {name!r}")
-        if not fine:
-            raise ValueError(f"{name} cannot be {one!r}")
-    signal = SignalSeen(**{"severity": "warn", **body})
-    if signal.severity not in SEVERITIES:
-        raise ValueError(f"severity must be one of {', '.join(SEVERITIES)}, not {signal.severity!r}")
-    return float(at_s), signal, rank

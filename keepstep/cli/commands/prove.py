@@ -6,21 +6,18 @@ and the folder of the runs; `prove_runs` carries them out. Exit codes: EXIT_* th
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import shutil
-import tempfile
-from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperCommand
 
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
+
+if TYPE_CHECKING:
+    from keepstep.tools.prove.folder import Folder
 
 FAULTS = ("kill", "stop")
 
@@ -78,9 +75,10 @@ def prove(
     """Run a script twice undisturbed and once with faults, and compare every value and tensor bit for bit."""
     from rich.console import Console
 
-    from keepstep.config.options import check_script
+    from keepstep.config.script_check import check_script
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
+    from keepstep.tools.prove.folder import open_folder
     from keepstep.tools.prove.runs import NoProof, Request, carry_out, verdict
     from keepstep.tools.prove.view import ProveView
 
@@ -101,7 +99,7 @@ def prove(
         limit_s=limit,
     )
     console = Console(stderr=True, highlight=False)
-    with stoppable(), _folder(keep) as folder:
+    with stoppable(), open_folder(keep) as folder:
         try:
             with ProveView(console) as view:
                 proof = carry_out(request, folder.path, view)
@@ -118,41 +116,6 @@ def prove(
     raise typer.Exit(proof.exit_code)
 
 
-# ---- around the runs ------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class Folder:
-    """Where the run directories lie. `keep`: not removed at the end."""
-
-    path: Path
-    keep: bool = False
-
-
 def _say_where(folder: Folder) -> None:
     if folder.keep:
         typer.echo(f"run directories: {folder.path}", err=True)
-
-
-@contextlib.contextmanager
-def _folder(keep: Path | None) -> Iterator[Folder]:
-    """The folder that the user named, or one of our own that is removed when all went well."""
-    if keep is None:
-        folder = Folder(Path(tempfile.mkdtemp(prefix="keepstep-prove-")))
-        try:
-            yield folder
-        finally:
-            if not folder.keep:
-                shutil.rmtree(folder.path, ignore_errors=True)
-        return
-    from keepstep.tools.prove.runs import RUNS
-
-    if any((keep / name).exists() for name in RUNS):
-        raise UsageError(f"{keep} already holds a proof: choose another --keep")
-    try:
-        keep.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise UsageError(f"cannot write {keep}: {error.strerror}") from None
-    if not os.access(keep, os.W_OK | os.X_OK):
-        raise UsageError(f"cannot write {keep}: permission denied")
-    yield Folder(keep.resolve(), keep=True)

@@ -33,19 +33,12 @@ def report(
     reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Another node's run directory, for its ranks' reports; may be repeated.", show_default=False)] = None,
 ) -> None:  # fmt: skip
     """Loss, step times, incidents, stalls and goodput of a run, running or ended."""
-    import time
-
-    from keepstep.client.job import find_run, incidents_of_run, status_of
-    from keepstep.client.step_reports import merge, read_reports
+    from keepstep.client.job import find_run
     from keepstep.errors import UsageError
-    from keepstep.tools.report.stats import facts_of
+    from keepstep.tools.report.collect import collect_facts
 
     found = find_run(run_dir, run)
-    for folder in reports or ():
-        if not (folder / "reports").is_dir():
-            raise UsageError(f"--reports {folder}: it holds no reports/, so it is no run directory")
-    told = merge([read_reports(folder) for folder in dict.fromkeys([found.path, *(reports or ())])])
-    facts = facts_of(status_of(found), incidents_of_run(found), told, time.time())
+    facts = collect_facts(found, reports or ())
     if html is None:
         from keepstep.tools.report.page import headline, notes, state_of
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Annotated, Any
 
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, asked_by, find_job
-
-WATCH_INTERVAL_S = 0.5
+from keepstep.cli.output import warn
 
 
 def status(
@@ -22,7 +20,7 @@ def status(
 ) -> None:  # fmt: skip
     """Show ranks, step and newest incident of a job, running or ended."""
     from keepstep.client.job import status_of
-    from keepstep.launcher.status_view import MAX_ROWS
+    from keepstep.client.views.status import MAX_ROWS
 
     found = find_job(run_dir, run, join, token_file)
     asked = asked_by(run_dir or run, join, token_file)
@@ -37,40 +35,21 @@ def _watch(job: Any, as_json: bool, asked: str, most: int | None) -> None:
     """Look again until the job ends: drawn in place on a terminal, else printed whenever it has changed."""
     import sys
 
+    from keepstep.client.job import watch_status
+    from keepstep.client.views.status import status_group
+
     if sys.stdout.isatty() and not as_json:
         from rich.live import Live
 
         with Live(auto_refresh=False) as live:
-            for now in _looks(job, most):
-                live.update(_picture(now, asked), refresh=True)
+            for now in watch_status(job, most, warn):
+                live.update(status_group(now, asked), refresh=True)
         return
     shown: Any = None
-    for now in _looks(job, most):
+    for now in watch_status(job, most, warn):
         if now != shown:
             _print(now, as_json, asked, compact=True)
             shown = now
-
-
-def _looks(job: Any, most: int | None) -> Iterator[dict[str, Any]]:
-    """The job's state again and again, the last time when no controller answers any more."""
-    import time
-
-    from keepstep.client.job import NoAnswer, status_of
-
-    seen = False
-    while True:
-        try:
-            now = status_of(job, most)
-        except NoAnswer as error:
-            if not seen:
-                raise
-            typer.echo(f"keepstep: {error}: the job has ended, or its controller is away", err=True)
-            return
-        yield now
-        if not now["live"]:
-            return
-        seen = True
-        time.sleep(WATCH_INTERVAL_S)
 
 
 def _print(status: dict[str, Any], as_json: bool, asked: str, *, compact: bool = False) -> None:
@@ -82,37 +61,9 @@ def _print(status: dict[str, Any], as_json: bool, asked: str, *, compact: bool =
     from rich.console import Console
     from rich.text import Text
 
+    from keepstep.client.views.status import status_parts
+
     console = Console()
-    for part in _parts(status, asked):
+    for part in status_parts(status, asked):
         # A command that is broken over two lines cannot be copied.
         console.print(part, soft_wrap=isinstance(part, Text))
-
-
-def _picture(status: dict[str, Any], asked: str = "") -> Any:
-    from rich.console import Group
-
-    return Group(*_parts(status, asked))
-
-
-def _parts(status: dict[str, Any], asked: str) -> list[Any]:
-    """Tables and lines, top down: ranks, nodes, what stands beside them, the newest incident, the end.
-
-    `asked`: the options that named the job, for the commands that are proposed.
-    """
-    from rich.text import Text
-
-    from keepstep.launcher import status_view as live
-
-    lines = live.standing_lines(status)
-    if status["incident"] is not None:
-        lines.append(live.incident_line(status["incident"], asked=asked))
-    if status["exit_code"] is not None:
-        lines.append(live.end_line(status))
-    elif status["waiting_for"]:
-        lines.append(live.waiting_line(status))
-    elif status["state"] in ("lost", "unreachable"):
-        lines.append(live.silence_line(status))
-    nodes = live.node_table(status)
-    loud = (live.protection_line(status), live.silence_line(status))
-    texts = [Text(line, style="bold red" if line in loud else "") for line in lines]
-    return [live.rank_table(status), *([nodes] if nodes is not None else []), *texts]

@@ -5,12 +5,38 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from keepstep.config.units import duration_s
 from keepstep.errors import UsageError
+from keepstep.tools.cost.inputs import DAY_H, FailureRate
 
 if TYPE_CHECKING:
     from keepstep.core.accounting.classify import Recorded
+
+DEFAULT_PER_1000_NODE_DAYS = 6.5
+
+
+def job_mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: float) -> float:
+    """The job's mean time to failure, from the one way in which it was told."""
+    told = [name for name, value in given.items() if value is not None]
+    if len(told) > 1:
+        raise UsageError(f"{' and '.join(told)} say the same thing: give one of them")
+    name = told[0] if told else "--failures-per-1000-node-days"
+    value: Any = given[name] if told else DEFAULT_PER_1000_NODE_DAYS
+    if name == "--failures-per-1000-node-days":
+        per_node_day = value / 1000
+    elif name == "--failures-per-gpu-hour":
+        per_node_day = value * node_gpus * DAY_H
+    elif name == "--mttf":
+        length_h = duration_s(value, "--mttf") / 3600
+        if length_h <= 0:
+            raise UsageError("--mttf must be above 0")
+        per_node_day = DAY_H / length_h / (gpus / node_gpus)
+    else:
+        read = of_ledger if name == "--ledger" else of_trace
+        per_node_day = read(Path(value)) * node_gpus * DAY_H
+    return FailureRate(per_node_day=per_node_day, per_job_day=per_job_day).mttf_h(gpus / node_gpus)
 
 
 def of_ledger(place: Path) -> float:

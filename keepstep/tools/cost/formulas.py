@@ -9,12 +9,6 @@ from __future__ import annotations
 import math
 
 
-def first_order_waste(interval: float, restart: float, mttf: float) -> float:
-    """The vendors' rule of thumb: each failure loses half an interval and a restart. Source: J. W. Young, "A first order
-    approximation to the optimum checkpoint interval", CACM 17 (1974), without the cost of writing."""
-    return (interval / 2 + restart) / mttf
-
-
 def young_interval(write: float, mttf: float) -> float:
     """The interval that wastes least, to first order: sqrt(2 write mttf). Source: Young, CACM 17 (1974)."""
     return math.sqrt(2 * write * mttf)
@@ -41,18 +35,6 @@ def wall_per_segment(segment: float, restart: float, lost_mttf: float, mttf: flo
     if segment / lost_mttf > 500 or restart / mttf > 500:
         return math.inf  # never, for all that matters
     return (lost_mttf + mttf * math.expm1(restart / mttf)) * math.expm1(segment / lost_mttf)
-
-
-def ettr(
-    nodes: float, per_node_day: float, write_day: float, restart_day: float, interval_day: float
-) -> float:
-    """Expected share of time that trains, in days: (1 - N r (restart + interval/2)) / (1 + write/interval).
-
-    Source: A. Kokolis et al., "Revisiting Reliability in Large-Scale Machine Learning Research Clusters"
-    (arXiv 2410.21680), the estimate of the effective training time ratio.
-    """
-    failures = nodes * per_node_day
-    return max(0.0, 1 - failures * (restart_day + interval_day / 2)) / (1 + write_day / interval_day)
 
 
 def erlang_b(servers: int, load: float) -> float:

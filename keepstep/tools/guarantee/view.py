@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.client.incident_view import span
+from keepstep.client.views.incident import span
 from keepstep.core.replicas.formatting import counted
 
 RULES = "docs/guarantee.md"

@@ -5,11 +5,11 @@ It knows what runs reported, and nothing of how they were started.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
+from keepstep.client.step_reports import float_bits
 from keepstep.tools.prove.record import Prints, RunRecord
 
 What = Literal["value", "tensor", "missing", "exit"]
@@ -98,7 +98,7 @@ def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> Diff
         if one is None or other is None:
             what: What = "missing"
             name = f"the reported value {name!r}"
-        elif _bits(one) != _bits(other):
+        elif float_bits(one) != float_bits(other):
             what = "value"
         else:
             continue
@@ -162,8 +162,3 @@ def usual_cause(difference: Difference, *, state_agrees: bool) -> str:
         "an unseeded generator (dropout, augmentation, the order of the data), nondeterministic kernels "
         "(see torch.use_deterministic_algorithms), or something that depends on time"
     )
-
-
-def _bits(value: float) -> bytes:
-    """A NaN equals itself here, and 0.0 is not -0.0."""
-    return struct.pack("<d", value)

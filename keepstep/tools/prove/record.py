@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from keepstep.client.report_files import ReportEntry, ReportFiles
 from keepstep.client.step_reports import Line
-
-_HEAD = ("step", "generation", "worker", "time_s")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +39,8 @@ class RunRecord:
     """Everything that a run reported. `ignored`: names of reported values that are left out."""
 
     def __init__(self, run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> None:
-        self._folder = run_dir / "reports"
+        self._files = ReportFiles(run_dir)
         self._ignored = ignored
-        self._offsets: dict[Path, int] = {}
         self.lines: list[Line] = []
         self.values: dict[int, dict[int, Mapping[str, float]]] = {}
         self.prints: dict[int, dict[int, Prints]] = {}
@@ -67,42 +65,23 @@ class RunRecord:
 
     def poll(self) -> None:
         """Take in what was written since the last call."""
-        for path in sorted(self._folder.glob("rank-*.jsonl")):
-            rank = int(path.stem.removeprefix("rank-"))
-            start = self._offsets.get(path, 0)
-            with path.open("rb") as file:
-                file.seek(start)
-                whole, newline, _ = file.read().rpartition(
-                    b"\n"
-                )  # a line still being written is left for later
-            self._offsets[path] = start + len(whole) + len(newline)
-            at = start
-            for text in whole.split(b"\n") if newline else ():
-                for skipped, entry in _entries(text):
-                    self._take(rank, entry, path, at + skipped, len(text) - skipped)
-                at += len(text) + 1
+        for entry in self._files.poll():
+            self._take(entry)
 
-    def _take(self, rank: int, entry: dict[str, Any], path: Path, offset: int, size: int) -> None:
-        if entry.get("resumed"):
+    def _take(self, entry: ReportEntry) -> None:
+        rank, fields = entry.rank, entry.fields
+        if fields.get("resumed"):
             return  # a time, no value
-        if "tensors" in entry:
-            prints = Prints(_sum(entry["tensors"]), path, offset, size)
-            if entry.get("final"):
+        if "tensors" in fields:
+            prints = Prints(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
+            if fields.get("final"):
                 self.finals[rank] = prints
             else:
-                self.prints.setdefault(rank, {})[entry["step"]] = prints
+                self.prints.setdefault(rank, {})[fields["step"]] = prints
             return
-        head = {name: entry.pop(name) for name in _HEAD}
-        values = {name: value for name, value in entry.items() if name not in self._ignored}
-        self.lines.append(Line(rank=rank, values=values, **head))
-        self.values.setdefault(rank, {})[head["step"]] = values
-
-
-def read_record(run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> RunRecord:
-    """The record of a run that has ended."""
-    record = RunRecord(run_dir, ignored=ignored)
-    record.poll()
-    return record
+        line = Line.from_entry(entry, self._ignored)
+        self.lines.append(line)
+        self.values.setdefault(rank, {})[line.step] = line.values
 
 
 def read_suspects(*run_dirs: Path) -> list[dict[str, Any]]:
@@ -117,21 +96,6 @@ def read_suspects(*run_dirs: Path) -> list[dict[str, Any]]:
                     continue
                 found.setdefault(suspect["name"], suspect)
     return sorted(found.values(), key=lambda suspect: not suspect["affects_training"])
-
-
-def _entries(text: bytes) -> Iterator[tuple[int, dict[str, Any]]]:
-    """The entry of a line, with the bytes before it. A death in mid-write leaves half a line, and the
-    replacement's first one follows right behind it: that one is found."""
-    at = 0
-    while at >= 0:
-        try:
-            entry = json.loads(text[at:])
-        except ValueError:
-            at = text.find(b'{"', at + 1)
-            continue
-        if isinstance(entry, dict) and "step" in entry:
-            yield at, entry
-        return
 
 
 def _sum(tensors: Mapping[str, str]) -> bytes:

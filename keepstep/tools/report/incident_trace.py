@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.incident_view import member_parts, outcome_and_price
+from keepstep.client.views.incident import member_parts, outcome_and_price
 from keepstep.core.replicas.formatting import size
 from keepstep.errors import UsageError
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from keepstep.client.incident_view import outcome_and_price, span, story
+from keepstep.client.views.incident import outcome_and_price, span, story
 from keepstep.core.replicas.formatting import counted
 from keepstep.tools.report.stats import RunFacts, Spread, Stall
 

@@ -17,7 +17,7 @@ import pytest
 
 from keepstep.tools.prove.compare import first_difference
 from keepstep.tools.prove.faults import deaths
-from keepstep.tools.prove.record import read_record
+from tests.unit.tools.prove_records import read_record
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "train.py"
 PROOF_TIMEOUT_S = 280.0

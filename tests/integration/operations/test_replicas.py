@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.commands.replicas import show
+from keepstep.cli.replicas_view import show
 from keepstep.core.replicas.formatting import size
 from tests.integration.jobs import SCRIPT, environment, keepstep, run_job
 

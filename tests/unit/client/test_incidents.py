@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.client.incident_view import story
+from keepstep.client.views.incident import story
 from keepstep.core.actions import Persist
 from keepstep.core.events import (
     AgentJoined,

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.logs.reader import Batch, Line
-from keepstep.cli.commands.logs import parse_since, shown
+from keepstep.cli.commands.logs import shown
 from keepstep.cli.main import run
 from keepstep.client import log_follower
 from keepstep.client.job import NoAnswer
+from keepstep.client.log_query import parse_since
 from keepstep.client.logs import Story, Stream
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory

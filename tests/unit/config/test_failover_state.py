@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.control.failover import ENTRIES, ESTATE
-from keepstep.config.failover_state import kit_of, read_estate
+from keepstep.config.failover_state import read_estate
 from keepstep.config.options import RunOptions, choose
 from keepstep.errors import UsageError
-from keepstep.launcher import failover
+from keepstep.launcher import failover, successor
 from keepstep.launcher.head import _spec
 from keepstep.ledger.store import Entry, Ledger, restore
 
@@ -85,14 +85,16 @@ def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path
     token = place / "token"
     token.touch(mode=0o600)
     token.write_text("a-token-of-these-tests")
+    succession = failover.succession_of(options, _spec(options), (), 29400)
+    assert succession is not None
     left = {
-        "kit": kit_of(options, _spec(options), 29400),
+        "kit": succession.kit,
         "seat": "b",
         "term": 2,
         "seats": ["(controller)", "a", "b"],
     }
     (place / ESTATE).write_text(json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0}))
-    found = failover._options(read_estate(place), place)
+    found = successor._options(read_estate(place), place)
     for field in dataclasses.fields(RunOptions):
         if field.name not in OF_THE_PLACE:
             mine, theirs = getattr(options, field.name), getattr(found, field.name)
@@ -119,3 +121,15 @@ def test_a_ledger_that_is_made_of_a_copy_is_the_same_ledger(tmp_path: Path) -> N
         other.append("note", {"n": 3})
         assert other.verify().entries == 4
     assert ENTRIES.endswith("jsonl")
+
+
+def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
+    assert options_of(tmp_path).failover_settings == {
+        "nnodes": "3", "nproc_per_node": "2", "spares": "5", "replace_unit": "node", "mode": "observe",
+        "spare_timeout": "7.0", "spare_check": "8.0", "spare_memory": "9663676416", "fill_grace": "10.0",
+        "slurm_borrow": "low", "slurm_partition": "p", "shutdown_timeout": "11.0", "max_restarts": "12",
+        "hang_timeout": "840.0", "replica_check_steps": "15", "timeouts": "members=1800.0,switch=90.0",
+        "state_transport": "tcp", "signals_to_handle": "SIGALRM", "takeover_timeout": "13.0",
+        "record_limit": "1048576", "record_ack": "0.5", "preload": "torch", "tee": "3", "redirects": "1",
+        "open_metrics": "yes", "webhook": "https://example.org/hook",
+    }  # fmt: skip

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.config.health import choose_sources
-from keepstep.config.settings import SOURCES
+from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
 from keepstep.launcher.health_sources import CLASSES, watch_of
 

@@ -13,10 +13,10 @@ import pytest
 from rich.console import Console
 
 import keepstep
-from keepstep.cli.commands import demo
 from keepstep.cli.main import run as run_command
 from keepstep.client.step_reports import Final, Line, Reports
 from keepstep.errors import UsageError
+from keepstep.tools.demo import runs as demo
 from keepstep.tools.demo.charts import IncidentMark, draw_twin_runs
 from keepstep.tools.demo.view import DemoView, trend
 from keepstep.tools.local_job import Harm, JobFailed

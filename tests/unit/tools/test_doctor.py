@@ -205,8 +205,9 @@ if "keepstep.trainer.torch_compat" in sys.orig_argv:
 # PyTorch's import alone takes longer than the command waits for it where many import it at once.
 PATIENT = """
 import sys
-from keepstep.cli import doctor, main
-doctor.LIMIT_S = 100.0
+from keepstep.cli import main
+from keepstep.tools.doctor import checks
+checks.LIMIT_S = 100.0
 sys.exit(main.run(sys.argv[1:]))
 """
 WITHOUT = {

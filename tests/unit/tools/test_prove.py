@@ -16,9 +16,10 @@ from keepstep.errors import UsageError
 from keepstep.tools.prove import runs
 from keepstep.tools.prove.compare import Death, Difference, first_difference, usual_cause
 from keepstep.tools.prove.faults import Strike, beyond_the_end, deaths, read_faults, strikes
-from keepstep.tools.prove.record import RunRecord, read_record
+from keepstep.tools.prove.record import RunRecord
 from keepstep.tools.prove.runs import NoProof, Proof, Request, Run, carry_out, verdict
 from keepstep.tools.prove.view import ProveView
+from tests.unit.tools.prove_records import read_record
 
 STEPS = 5
 Change = Callable[[int, dict[str, object]], dict[str, object] | None]

@@ -71,3 +71,21 @@ def benchmark_dropping_min(groups: int | None = None, stall_min: float = 1.0) ->
     exchange_min = shard * GRADIENT_BYTES / GLOO_BYTES_S / 60
     clean = BENCHMARK_MIN["live migration"] + BENCHMARK_STEPS * exchange_min
     return time_under_faults(clean, stall_min, BENCHMARK_GAP_MIN)
+
+
+def first_order_waste(interval: float, restart: float, mttf: float) -> float:
+    """The vendors' rule of thumb: each failure loses half an interval and a restart. Source: J. W. Young, "A first order
+    approximation to the optimum checkpoint interval", CACM 17 (1974), without the cost of writing."""
+    return (interval / 2 + restart) / mttf
+
+
+def ettr(
+    nodes: float, per_node_day: float, write_day: float, restart_day: float, interval_day: float
+) -> float:
+    """Expected share of time that trains, in days: (1 - N r (restart + interval/2)) / (1 + write/interval).
+
+    Source: A. Kokolis et al., "Revisiting Reliability in Large-Scale Machine Learning Research Clusters"
+    (arXiv 2410.21680), the estimate of the effective training time ratio.
+    """
+    failures = nodes * per_node_day
+    return max(0.0, 1 - failures * (restart_day + interval_day / 2)) / (1 + write_day / interval_day)

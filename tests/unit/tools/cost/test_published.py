@@ -9,10 +9,10 @@ import pytest
 from keepstep.sim.rates import CAUSES, FAILURES_PER_RANK_DAY
 from keepstep.tools.cost.analysis import analyse
 from keepstep.tools.cost.closed_form import goodput
-from keepstep.tools.cost.formulas import ettr, first_order_waste
 from keepstep.tools.cost.inputs import YEAR_H, FailureRate, Inputs
 from keepstep.tools.cost.strategies import strategies
 from tests.unit.tools.cost import published
+from tests.unit.tools.cost.published import ettr, first_order_waste
 
 
 def test_one_failure_model_gives_the_published_mttf_at_every_size() -> None:

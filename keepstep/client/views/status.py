@@ -8,14 +8,12 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from keepstep.client.incident_view import outcome_and_price, span
+from keepstep.client.views.incident import outcome_and_price, span
 from keepstep.core.replicas.formatting import counted
 from keepstep.ledger.incidents import PHASES
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-
-    from keepstep.controller.controller import Controller
 
 MAX_ROWS = 64  # of a larger world only what differs is listed
 MAX_AWAY_TOLD = 4
@@ -302,12 +300,29 @@ def end_line(status: Mapping[str, Any]) -> str:
     )
 
 
-def summary(controller: Controller, code: int, head: str, seconds: float) -> str:
-    """The job's last line: how it ended, what it cost, and the ledger's hash to hold it against."""
-    incidents = controller.incidents.all()
-    lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
-    again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)
-    count = counted(len(incidents), "incident")
-    what = f"{count}, {counted(lost, 'step')} lost, {again} recomputed" if incidents else "no incident"
-    ended = "finished" if code == 0 else f"ended with exit code {code}"
-    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; ledger head {head[:16]}"
+def status_group(status: dict[str, Any], asked: str = "") -> RenderableType:
+    from rich.console import Group
+
+    return Group(*status_parts(status, asked))
+
+
+def status_parts(status: dict[str, Any], asked: str) -> list[RenderableType]:
+    """Tables and lines, top down: ranks, nodes, what stands beside them, the newest incident, the end.
+
+    `asked`: the options that named the job, for the commands that are proposed.
+    """
+    from rich.text import Text
+
+    lines = standing_lines(status)
+    if status["incident"] is not None:
+        lines.append(incident_line(status["incident"], asked=asked))
+    if status["exit_code"] is not None:
+        lines.append(end_line(status))
+    elif status["waiting_for"]:
+        lines.append(waiting_line(status))
+    elif status["state"] in ("lost", "unreachable"):
+        lines.append(silence_line(status))
+    nodes = node_table(status)
+    loud = (protection_line(status), silence_line(status))
+    texts = [Text(line, style="bold red" if line in loud else "") for line in lines]
+    return [rank_table(status), *([nodes] if nodes is not None else []), *texts]

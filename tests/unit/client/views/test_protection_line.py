@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.launcher.status_view import progress_line, protection_line
+from keepstep.client.views.status import progress_line, protection_line
 
 
 def status(mode: str = "run", **shield: Any) -> dict[str, Any]:

@@ -8,10 +8,10 @@ from typing import Any
 
 from rich.console import Console
 
+from keepstep.client.views import status as status_view
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.launcher import status_view
 from keepstep.ledger.incidents import IncidentBook
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of

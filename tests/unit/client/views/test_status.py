@@ -8,11 +8,10 @@ from typing import Any
 
 from rich.console import Console
 
-from keepstep.cli.commands.status import _picture
+from keepstep.client.views import status as status_view
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentJoined, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.launcher import status_view
 from keepstep.ledger.incidents import IncidentBook
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
@@ -35,7 +34,7 @@ def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
 
 def drawn(value: dict[str, Any]) -> str:
     console = Console(width=160, record=True, file=io.StringIO())
-    console.print(_picture(value))
+    console.print(status_view.status_group(value))
     return console.export_text()
 
 

@@ -1,0 +1,149 @@
+"""The options and help pages of `keepstep run`, `controller` and `agent`, built from `SETTINGS`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperCommand, TyperOption
+
+from keepstep.config.settings import (
+    ALL_COMMANDS,
+    ARGUMENTS_ONLY,
+    DEFAULT_FILE,
+    JOB_COMMANDS,
+    RUN_ONLY,
+    SETTINGS,
+    Flag,
+    Group,
+)
+from keepstep.config.torchrun_flags import WITHOUT_EFFECT
+
+_HIDDEN_TORCHRUN_VALUES = (*WITHOUT_EFFECT, "master_addr", "master_port", "local_addr", "role")
+
+FLAGS: tuple[Flag, ...] = (
+    Flag(
+        name="join",
+        group=Group.JOB,
+        commands=("agent",),
+        metavar="URL",
+        description="Address of the controller, as HOST:PORT or a URL. Required.",
+    ),
+    *ARGUMENTS_ONLY,
+    *SETTINGS,
+    Flag(
+        name="config",
+        group=Group.JOB,
+        commands=ALL_COMMANDS,
+        metavar="FILE",
+        unset=f"{DEFAULT_FILE}, if it exists",
+        description="Settings file.",
+    ),
+    Flag(
+        name="module",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        short="-m",
+        description="Run SCRIPT as a Python module, like python -m.",
+    ),
+    Flag(
+        name="no-python",
+        group=Group.JOB,
+        commands=JOB_COMMANDS,
+        description="Run SCRIPT as an executable, without the Python interpreter.",
+    ),
+    Flag(
+        name="take-over",
+        group=Group.CLUSTER,
+        commands=("controller",),
+        metavar="DIR",
+        description="Resume a job from the failover state in this directory, ignoring other options. "
+        "Agents use this to replace a failed controller.",
+    ),
+    Flag(
+        name="local-ranks-filter",
+        group=Group.LOGGING,
+        commands=RUN_ONLY,
+        metavar="LIST",
+        unset="all",
+        description="Slots whose output is shown on the console, such as 0,1.",
+    ),
+    Flag(
+        name="standalone",
+        group=Group.TORCHRUN,
+        commands=RUN_ONLY,
+        description="Accepted but not needed: a single-node job is always standalone.",
+    ),
+    Flag(
+        name="rdzv-id",
+        group=Group.TORCHRUN,
+        commands=RUN_ONLY,
+        metavar="NAME",
+        description="Job name, if --job is not given.",
+    ),
+    Flag(
+        name="virtual-local-rank",
+        group=Group.TORCHRUN,
+        commands=RUN_ONLY,
+        description="Show each worker only its own GPU, and set LOCAL_RANK=0.",
+    ),
+    Flag(name="run-path", group=Group.TORCHRUN, commands=RUN_ONLY),
+    *(
+        Flag(name=key.replace("_", "-"), group=Group.TORCHRUN, commands=RUN_ONLY, metavar="TEXT")
+        for key in _HIDDEN_TORCHRUN_VALUES
+    ),
+)
+_ALIASES = {("controller", "log-dir"): ["--run"]}
+
+_EPILOG = (
+    "Most options can also be set in the environment (--token-file as KEEPSTEP_TOKEN_FILE) or in the [run] "
+    f"table of {DEFAULT_FILE} (as token_file). A flag overrides the environment, which overrides the file."
+)
+
+
+class LaunchCommand(TyperCommand):
+    """A command that accepts every flag of `FLAGS` that lists it.
+
+    The command's function finds the flags in `ctx.obj`, as text by key. A flag that was not given is absent.
+    """
+
+    def __init__(self, name: str, **kwargs: Any) -> None:
+        super().__init__(name, **{**kwargs, "epilog": _EPILOG})
+        self._options = [(flag, _option(flag, name)) for flag in FLAGS if name in flag.commands]
+        self.params.extend(option for _, option in self._options)
+
+    def invoke(self, ctx: Any) -> Any:
+        values = {flag.key: ctx.params.pop(flag.key) for flag, _ in self._options}
+        ctx.obj = {key: str(value) for key, value in values.items() if value not in (None, False)}
+        return super().invoke(ctx)
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """List the flags by group, without their underscore spellings."""
+        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], **{one.value: [] for one in Group}}
+        for flag, option in self._options:
+            if not option.hidden:
+                names = ", ".join(name for name in option.opts if "_" not in name)
+                sections[flag.group.value].append((f"{names} {flag.metavar}".rstrip(), option.help or ""))
+        generated = {flag.key for flag, _ in self._options}
+        for parameter in self.get_params(ctx):
+            if parameter.name not in generated and (row := parameter.get_help_record(ctx)):
+                sections[Group.JOB.value if isinstance(parameter, TyperOption) else "Arguments"].append(row)
+        for title, rows in sections.items():
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+
+def _option(flag: Flag, command: str) -> TyperOption:
+    names = [*([flag.short] if flag.short else []), *_ALIASES.get((command, flag.name), []), f"--{flag.name}"]
+    if command in JOB_COMMANDS and flag.key != flag.name:
+        names.append(f"--{flag.key}")  # torchrun accepts underscores too
+    default = f" [default: {flag.default_help}]" if flag.metavar and flag.default_help else ""
+    return TyperOption(
+        param_decls=[flag.key, *names],
+        is_flag=not flag.metavar,
+        default=None if flag.metavar else False,
+        metavar=flag.metavar or None,
+        help=flag.description + default,
+        hidden=not flag.description,
+        show_default=False,
+    )

@@ -1,0 +1,88 @@
+"""The tables that `keepstep replicas` prints."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
+
+from keepstep.core.replicas.formatting import numbers, size
+from keepstep.core.replicas.table import PER_RANK
+
+MOST_SHOWN = 16
+
+
+def show(table: Mapping[str, Any]) -> None:
+    """The line, then the parts, the shards, and what has no twin, as tables for a terminal."""
+    console = Console(highlight=False)
+    console.print(table["line"], markup=False)
+    if not table["complete"]:
+        return
+    console.print(_parts(table))
+    console.print(_shards(table))
+    if table["alone"]:
+        console.print(_alone(table))
+
+
+def _table(title: str, columns: Sequence[tuple[str, str]]) -> Table:
+    table = Table(
+        title=title, title_justify="left", title_style="bold", caption_justify="left", box=box.SIMPLE_HEAD,
+        pad_edge=False,
+    )  # fmt: skip
+    for name, justify in columns:
+        table.add_column(name, justify=justify, overflow="fold")  # type: ignore[arg-type]
+    return table
+
+
+def _parts(table: Mapping[str, Any]) -> Table:
+    drawn = _table(
+        "\nby part",
+        [("part", "left"), ("tensors", "right"), ("bytes", "right"), ("types", "left"), ("pieces", "right"),
+         ("copies", "right"), ("hashes", "left")],
+    )  # fmt: skip
+    for row in table["parts"]:
+        least, most = row["least_copies"], row["most_copies"]
+        types = ", ".join(sorted(row["dtypes"], key=lambda name: -row["dtypes"][name]))
+        copies = str(least) if least == most else f"{least} to {most}"
+        drawn.add_row(
+            row["part"], str(row["tensors"]), size(row["bytes"]), types, str(row["pieces"]), copies,
+            "kept by records" if row["part"] == PER_RANK else row["check"],
+        )  # fmt: skip
+    return drawn
+
+
+def _shards(table: Mapping[str, Any]) -> Table:
+    drawn = _table(
+        f"by shard, in generation {table['generation']}",
+        [("ranks", "left"), ("copies", "right"), ("bytes", "right"), ("nodes", "left"), ("hashes", "left"),
+         ("what", "left")],
+    )  # fmt: skip
+    for row in table["shards"][:MOST_SHOWN]:
+        more = len(row["nodes"]) - 4
+        where = ", ".join(row["nodes"][:4]) + (f" and {more} more" if more > 0 else "")
+        if row["racks"]:
+            where += f" (rack {', '.join(row['racks'][:4])})"
+        drawn.add_row(
+            numbers(row["ranks"]), str(row["copies"]), size(row["bytes"]), where, row["check"], row["place"]
+        )
+    left = table["shard_count"] - min(MOST_SHOWN, len(table["shards"]))
+    if left:
+        drawn.caption = f"and {left} more shards (--json shows them)"
+    return drawn
+
+
+def _alone(table: Mapping[str, Any]) -> Table:
+    drawn = _table(
+        "without a twin",
+        [("bytes on a rank", "right"), ("ranks", "right"), ("kept by", "left"), ("part", "left"), ("name", "left")],
+    )  # fmt: skip
+    for row in table["alone"][:MOST_SHOWN]:
+        kept = "records" if row["kept"] == "records" else "nobody"
+        drawn.add_row(size(row["bytes"]), str(row["ranks"]), kept, row["part"], row["name"])
+    left = table["alone_left_out"] + max(0, len(table["alone"]) - MOST_SHOWN)
+    if left:
+        drawn.caption = f"and {left} more"
+    return drawn

@@ -1,0 +1,76 @@
+"""The result of `keepstep simulate`, as text or JSON."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+
+from keepstep.sim.fleet import Month
+from keepstep.sim.replay import SAYS, Replayed, rates
+from keepstep.tools.guarantee.view import percent
+
+SHOWN = 10  # failures that were not resolved, told one by one
+
+
+def json_body(month: Month, played: Replayed) -> dict[str, Any]:
+    every, supported = rates(played.failures)
+    return {
+        "gpus": month.ranks,
+        "spares": month.spares,
+        "rate_of_all": every.share,
+        "rate_of_supported": supported.share,
+        "guarantee": played.guarantee.body(),
+        "failures": [
+            {
+                **asdict(one.failure),
+                "how": one.how,
+                "resolved": one.kept,
+                "stalled_s": one.stalled_s,
+                "reason": one.reason,
+            }
+            for one in played.failures
+        ],
+    }
+
+
+def show(month: Month, played: Replayed) -> None:
+    console, found = Console(), played.failures
+    hows = [how for how in SAYS if any(one.how == how for one in found)]
+    table = Table(box=None, padding=(0, 2, 0, 0))
+    table.add_column("cause")
+    for name in ("failures", *(SAYS[how] for how in hows)):
+        table.add_column(name, justify="right")
+    for cause, count in Counter(one.failure.cause for one in found).most_common():
+        each = Counter(one.how for one in found if one.failure.cause == cause)
+        table.add_row(cause, str(count), *(str(each[how] or "") for how in hows))
+    console.print(f"{month.ranks:,} ranks, {month.spares} spares, {month.replicas} copies of each state")
+    console.print(table)
+    every, supported = rates(found)
+    for rate, of in ((every, "failures"), (supported, "failures that are not the script's own bugs")):
+        if rate.share is not None:
+            console.print(
+                f"{rate.resolved} of {rate.failures} {of} cost no committed step: {percent(rate.share)}",
+                soft_wrap=True,
+            )
+    told = played.guarantee.body()
+    console.print(
+        f"`keepstep guarantee report` would count {told['resolved']} of {told['failures']} incidents as resolved, and "
+        f"{told['resolved_supported']} of {told['supported_failures']} supported ones: {percent(told['rate_of_supported'])}",
+        soft_wrap=True,
+    )
+    lost = [one for one in found if not one.kept and one.how not in ("down", "nothing")]
+    for one in lost[:SHOWN]:
+        console.print(
+            f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {SAYS[one.how]} ({one.reason})",
+            markup=False,
+        )
+    if len(lost) > SHOWN:
+        console.print(f"and {len(lost) - SHOWN} more (--json names them all)")
+    console.print(
+        "Decided by the shipped controller. Taken for granted: how long recoveries and repairs take (the options), that a recovery "
+        "that was decided works, and that silent corruption is noticed. A real cluster will hardly do better."
+    )

@@ -1,0 +1,84 @@
+"""Find the current controller after a failover, by asking the agents listed in the ledger."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+from keepstep.agent.peers.client import CALL_FAILURES, call
+from keepstep.client.connect import page_of
+from keepstep.config.auth import Trust
+from keepstep.controller.failover import take_seats
+from keepstep.core.failover.election import Council
+from keepstep.core.failover.messages import ControllerMoved, LeaderQuery
+from keepstep.ledger.rundir import NotForYou, RunDirectory
+from keepstep.ledger.store import Entry
+
+CALL_TIMEOUT_S = 2.0
+
+
+def council_in(entries: Sequence[Entry]) -> Council:
+    """The seats as a ledger has them."""
+    council = Council()
+    for entry in entries:
+        if take_seats(council, entry):
+            body = entry.value()
+            council.seat, council.term = body["seat"], body["term"]
+    return council
+
+
+def peers_in(entries: Sequence[Entry]) -> dict[str, str]:
+    """Node -> where its agent listens, as the ledger has it."""
+    found = {}
+    for entry in entries:
+        if entry.kind == "note" and '"about":"node"' in entry.body:
+            body = entry.value()
+            found[str(body["node"])] = str(body["peer"])
+    return found
+
+
+def who_goes_on(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
+    """For `status` of a controller that does not answer: its `heirs`, and where one of them `goes_on_at`, as they say."""
+    council = council_in(entries)
+    if len(council.deputies) < 2:
+        return {}
+    heirs = {"heirs": list(council.deputies), "goes_on_at": None}
+    try:
+        left = run.address(dead=True)
+    except NotForYou:
+        return heirs
+    if left is None:
+        return heirs
+    found = successor_in(entries, council, left.job, Trust(token=left.token, tls=left.tls))
+    return heirs if found is None else {**heirs, "goes_on_at": page_of(found.url)}
+
+
+def successor_in(
+    entries: Sequence[Entry], council: Council, job: str, trust: Trust
+) -> ControllerMoved | None:
+    """The newer controller that the deputies of a ledger know of, asked where that says they listen."""
+    peers = peers_in(entries)
+    asked = [peers.get(name, "") for name in council.deputies]
+    return asyncio.run(find_successor(asked, job, council.term, trust))
+
+
+async def find_successor(peers: Sequence[str], job: str, term: int, trust: Trust) -> ControllerMoved | None:
+    """The controller that has taken our place, if one of our deputies knows of it."""
+    answers = await asyncio.gather(*(call_agent(peer, LeaderQuery(job=job), trust) for peer in peers))
+    known = [one for one in answers if isinstance(one, ControllerMoved) and one.url and one.term > term]
+    return max(known, key=lambda one: one.term, default=None)
+
+
+async def call_agent(peer: str, message: object, trust: Trust) -> object:
+    """Send a message to an agent and return its reply, or None if it cannot be reached."""
+    if not peer or trust.token is None:
+        return None
+    tls = None if trust.tls is None else trust.tls.client()
+    with contextlib.suppress(*CALL_FAILURES):
+        answer: object = await call(
+            peer, message, token=trust.token, node="", timeout_s=CALL_TIMEOUT_S, tls=tls
+        )
+        return answer
+    return None

@@ -1,0 +1,62 @@
+"""Incremental parser for a run directory's `reports/rank-<r>.jsonl` files."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True)
+class ReportEntry:
+    """One JSON object of a report file. It occupies `size` bytes at `offset` in `path`."""
+
+    rank: int
+    fields: dict[str, Any]
+    path: Path
+    offset: int
+    size: int
+
+
+class ReportFiles:
+    """Reads the report files of a run while they grow."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._folder = run_dir / "reports"
+        self._offsets: dict[Path, int] = {}
+        self.torn_lines = 0  # lines left incomplete by a worker that died while writing
+
+    def poll(self) -> Iterator[ReportEntry]:
+        """Yield the entries written since the last call. An unfinished last line is left for the next."""
+        for path in sorted(self._folder.glob("rank-*.jsonl")):
+            rank = int(path.stem.removeprefix("rank-"))
+            offset = self._offsets.get(path, 0)
+            with path.open("rb") as file:
+                file.seek(offset)
+                lines = file.read().split(b"\n")[:-1]
+            for line in lines:
+                start, fields = _parse(line)
+                self._offsets[path] = offset + len(line) + 1
+                if start or fields is None:
+                    self.torn_lines += 1
+                if fields is not None:
+                    yield ReportEntry(rank, fields, path, offset + start, len(line) - start)
+                offset = self._offsets[path]
+
+
+def _parse(line: bytes) -> tuple[int, dict[str, Any] | None]:
+    """Return where the line's entry starts, and its fields (None if it has no entry).
+
+    If a worker dies while writing, its replacement's first entry may follow the fragment on the same line.
+    """
+    start = 0
+    while start >= 0:
+        try:
+            fields = json.loads(line[start:])
+        except ValueError:
+            start = line.find(b'{"', start + 1)
+            continue
+        return start, fields if isinstance(fields, dict) and "step" in fields else None
+    return 0, None

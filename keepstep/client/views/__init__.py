@@ -1,0 +1,1 @@
+"""Terminal renderings of job status and incidents, shared by the launcher, tools and commands."""

@@ -1,0 +1,42 @@
+"""Validate the embedded agent's advertised address and ports before anything is started."""
+
+from __future__ import annotations
+
+from keepstep.config.addresses import is_address, is_loopback, is_wildcard, own_address
+from keepstep.config.options import NodeOptions, RunOptions
+from keepstep.controller.api.server import bind
+from keepstep.errors import UsageError
+
+
+def advertised(options: RunOptions, bound: str) -> str:
+    """The address under which this node's workers are found. Raises UsageError when others could not reach it."""
+    endpoint = options.endpoint
+    if endpoint is None or options.node is None:
+        return bound
+    loops_back = is_loopback(bound) and not is_address(endpoint.host) and endpoint.host != "localhost"
+    if loops_back and options.nnodes > 1:
+        raise UsageError(
+            f"{endpoint.host} is {bound} on this machine (see /etc/hosts), where no other node can reach it: "
+            "give the machine's address to --rdzv-endpoint, or --bind ADDRESS:PORT here"
+        )
+    if options.node.advertise is not None:
+        return own_address(options.node.advertise, "--advertise")
+    if not is_wildcard(bound):
+        return bound
+    if is_wildcard(endpoint.host):
+        raise UsageError(f"--bind {options.bind} does not say this node's address: give --advertise ADDRESS")
+    return own_address(endpoint.host, "--rdzv-endpoint")
+
+
+def refuse_taken_ports(node: NodeOptions | None, advertise: str) -> None:
+    """Raises UsageError when the agent could not listen where the command line wants it to."""
+    if node is None:
+        return
+    asked = [("--peer-port", advertise, node.peer_port)]
+    if node.metrics is not None:
+        asked.append(("--metrics-port", node.metrics.host, node.metrics.port))
+    for flag, host, port in asked:
+        try:
+            bind(host, port).close()
+        except UsageError as error:
+            raise UsageError(f"{flag}: {error}") from None

@@ -1,0 +1,55 @@
+"""The checks that `keepstep doctor` runs, in order."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Generator
+from contextlib import closing
+from pathlib import Path
+
+from keepstep.client.job import controller_of, find_run
+from keepstep.config.addresses import RENDEZVOUS_PORT, parse_join
+from keepstep.config.settings import SETTINGS_BY_KEY
+from keepstep.errors import UsageError
+from keepstep.tools.doctor import host
+from keepstep.tools.doctor.cluster import Controller
+from keepstep.tools.doctor.pytorch import TorchLook
+
+LIMIT_S = 18.0
+
+
+def run_checks(
+    controller: Controller | None, *, slots: int, ranks: int, ports: list[int] | None, log_dir: Path
+) -> Generator[host.Check, None, None]:
+    """Yield each result as soon as it is known. Close the generator to stop the PyTorch probe early."""
+    deadline_s = time.monotonic() + LIMIT_S
+    with closing(TorchLook()) as pytorch:  # imports PyTorch in a subprocess while the other checks run
+        yield from host.versions()
+        yield host.process_watching()
+        yield host.stacks()
+        yield host.shared_memory(slots, SETTINGS_BY_KEY["record_limit"].default)
+        yield host.sockets()
+        yield host.file_limit(ranks, slots)
+        yield from host.ports(ports or [RENDEZVOUS_PORT], asked=bool(ports))
+        yield from host.run_directory(log_dir)
+        yield from host.gpus()
+        if controller is not None:
+            yield from controller.checks()
+        yield from pytorch.checks(deadline_s)
+
+
+def find_controller(given: dict[str, str | None], run: str | None) -> Controller | None:
+    """The controller to ask, if any. Raises UsageError for a line that means nothing."""
+    if given["join"] and run:
+        raise UsageError("--join and --run both name a controller: give one")
+    if given["join"]:
+        from keepstep.config import options
+
+        node, endpoint = options.choose_agent(given, environ=os.environ, directory=Path.cwd())
+        assert node.trust.token is not None
+        return Controller(endpoint, node.trust.token, node.trust.tls)
+    if run is None:
+        return None
+    address = controller_of(find_run(run, None))
+    return Controller(parse_join(address.url)[0], address.token, address.tls)

@@ -1,0 +1,44 @@
+"""The directory that holds the three runs of `keepstep prove`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.errors import UsageError
+from keepstep.tools.prove.runs import RUNS
+
+
+@dataclass(slots=True)
+class Folder:
+    """Where the run directories lie. `keep`: not removed at the end."""
+
+    path: Path
+    keep: bool = False
+
+
+@contextlib.contextmanager
+def open_folder(keep: Path | None) -> Iterator[Folder]:
+    """The folder that the user named, or one of our own that is removed when all went well."""
+    if keep is None:
+        folder = Folder(Path(tempfile.mkdtemp(prefix="keepstep-prove-")))
+        try:
+            yield folder
+        finally:
+            if not folder.keep:
+                shutil.rmtree(folder.path, ignore_errors=True)
+        return
+    if any((keep / name).exists() for name in RUNS):
+        raise UsageError(f"{keep} already holds a proof: choose another --keep")
+    try:
+        keep.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UsageError(f"cannot write {keep}: {error.strerror}") from None
+    if not os.access(keep, os.W_OK | os.X_OK):
+        raise UsageError(f"cannot write {keep}: permission denied")
+    yield Folder(keep.resolve(), keep=True)
