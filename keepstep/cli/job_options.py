@@ -11,9 +11,9 @@ import typer
 if TYPE_CHECKING:
     from keepstep.client.job import Job
 
-Run = Annotated[str | None, typer.Option("--run", metavar="DIR", help="The run directory [the newest under keepstep-runs].", show_default=False)]  # fmt: skip
-Join = Annotated[str | None, typer.Option("--join", metavar="URL", help="Ask this controller, from any machine, in place of a run directory.", show_default=False)]  # fmt: skip
-TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", help="For --join: the job's token, or its token.read, which may only look.", show_default=False)]  # fmt: skip
+Run = Annotated[str | None, typer.Option("--run", metavar="DIR", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)]  # fmt: skip
+Join = Annotated[str | None, typer.Option("--join", metavar="URL", help="Address of the job's controller. Use it instead of a run directory, from any machine.", show_default=False)]  # fmt: skip
+TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", help="Token file for --join. The job's token.read file gives read-only access.", show_default=False)]  # fmt: skip
 
 
 def find_job(

@@ -1,7 +1,8 @@
-"""The `keepstep` command: finds the file of the command asked for, turns errors into one line and a code.
+"""The `keepstep` command: loads the requested subcommand and turns errors into one line and an exit code.
 
-Each command is a file of this folder that offers a function of the file's name (or, with subcommands, a
-typer.Typer called `app`) and imports what is heavy inside its functions. Nothing here, nor in any of them, imports torch before a command runs.
+Each module of `keepstep.cli.commands` defines a function named after it or, if it has subcommands, a
+`typer.Typer` named `app`. Slow imports belong inside the functions, so that `--help` is fast and never
+loads torch.
 """
 
 from __future__ import annotations
@@ -22,28 +23,14 @@ from keepstep import __version__
 from keepstep.errors import InvariantError, KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_INTERNAL, EXIT_INTERRUPTED, EXIT_USAGE
 
-COMMANDS = (
-    "run",
-    "controller",
-    "agent",
-    "status",
-    "incidents",
-    "report",
-    "logs",
-    "replicas",
-    "migrate",
-    "drain",
-    "undrain",
-    "policy",
-    "health",
-    "fill",
-    "cost",
-    "simulate",
-    "doctor",
-    "prove",
-    "guarantee",
-    "demo",
-)
+COMMAND_GROUPS = {
+    "Launch Commands": ("run", "controller", "agent"),
+    "Inspection Commands": ("status", "logs", "incidents", "report", "replicas", "health"),
+    "Management Commands": ("migrate", "drain", "undrain", "fill", "policy"),
+    "Verification Commands": ("demo", "doctor", "prove"),
+    "Analysis Commands": ("cost", "simulate", "guarantee"),
+}
+COMMANDS = tuple(name for names in COMMAND_GROUPS.values() for name in names)
 
 
 _STYLE: Any = {"add_completion": False, "rich_markup_mode": None, "pretty_exceptions_enable": False}
@@ -58,6 +45,12 @@ class _LazyGroup(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         return command_of(cmd_name) if cmd_name in self.list_commands(ctx) else None
 
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, COMMANDS))
+        for heading, names in COMMAND_GROUPS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), command_of(name).short_help) for name in names])
+
 
 @functools.cache  # a command's flags take typer as long to build as all the rest of a short command
 def command_of(name: str) -> Any:
@@ -69,6 +62,8 @@ def command_of(name: str) -> Any:
         single.command(**getattr(module, "COMMAND", {}))(getattr(module, name))
         command = build_command(single)
     command.name = name
+    for one in (command, *getattr(command, "commands", {}).values()):
+        one.short_help = (one.help or "").partition("\n")[0]  # otherwise Typer truncates it to fit the line
     return command
 
 
@@ -93,7 +88,10 @@ def _root(
         False, "--version", help="Show the version and exit.", is_eager=True, callback=_show_version
     ),
 ) -> None:
-    """Keep a distributed PyTorch job running through hardware failures."""
+    """Keep a distributed PyTorch job running through hardware failures.
+
+    Run `keepstep COMMAND --help` for the options of a command.
+    """
 
 
 def main() -> NoReturn:

@@ -8,7 +8,7 @@ from typing import Any
 
 import typer
 
-from keepstep.client.job import Job, NoAnswer, status_of
+from keepstep.client.job import Job, NoAnswer, players_in, status_of
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
 POLL_S = 0.1
@@ -19,16 +19,6 @@ _WORDS = {
     "ready": "worker {target} is ready",
     "switching": "all ranks switch at the end of a step",
 }
-
-
-def players_of(job: Job, node: str | None = None) -> dict[int, int]:
-    """Rank -> the worker that plays it now; with `node`, only those there."""
-    players = _players(status_of(job))
-    return {rank: row["worker"] for rank, row in players.items() if node in (None, row["node"])}
-
-
-def _players(status: dict[str, Any]) -> dict[int, Any]:
-    return {row["rank"]: row for row in status["workers"] if row["rank"] is not None}
 
 
 def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, asked: str = "") -> int:
@@ -61,7 +51,7 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
 
 
 def _conclude(status: dict[str, Any], before: Mapping[int, int | None], spent_s: float) -> int:
-    now = _players(status)
+    now = players_in(status)
     stayed = [rank for rank in before if rank not in now or now[rank]["worker"] == before[rank]]
     for rank in before:
         if rank not in stayed:

@@ -229,3 +229,14 @@ def find_incident(job: Job, number: int) -> dict[str, Any]:
         )
         raise UsageError(f"there is no incident {number} in {job}: {known}")
     return incident
+
+
+def players_of(job: Job, node: str | None = None) -> dict[int, int]:
+    """Rank -> the worker that plays it now; with `node`, only those there."""
+    players = players_in(status_of(job))
+    return {rank: row["worker"] for rank, row in players.items() if node in (None, row["node"])}
+
+
+def players_in(status: dict[str, Any]) -> dict[int, Any]:
+    """Return the worker rows of a status by rank, leaving out spares."""
+    return {row["rank"]: row for row in status["workers"] if row["rank"] is not None}

@@ -14,11 +14,12 @@ from keepstep.agent.logs.reader import Line, Query, workers_with_logs
 from keepstep.client.job import Job, JobElsewhere, NoAnswer, Warn, status_of
 from keepstep.client.log_query import left_behind, nodes_now, tell_elsewhere, tell_missing
 from keepstep.client.logs import Story, Stream, from_files, from_node
+from keepstep.config.settings import SETTINGS_BY_KEY
 
 INTERVAL_S = 0.5
 AWAY_INTERVAL_S = 2.0  # the whole ledger is read each time
-# How long a controller may be away: agents go on for 600 s without one unless told otherwise.
-AWAY_LIMIT_S = 600.0
+# How long a controller may be away: by default, agents keep running for this long without one.
+AWAY_LIMIT_S: float = SETTINGS_BY_KEY["isolation_timeout"].default
 NOTHING_LEFT_LIMIT_S = 5.0  # a job that ended with its controller: its last entry may still be written
 ELSEWHERE_LIMIT_S = 60.0  # most likely the job has ended, and no ledger lies here that would say so
 

@@ -1,7 +1,4 @@
-"""`keepstep doctor`: would a job be safe on this machine, and between the nodes? Each answer one line with its cure.
-
-Exit code 1 when something failed; a warning costs nothing but attention.
-"""
+"""The `keepstep doctor` command."""
 
 from __future__ import annotations
 
@@ -22,21 +19,25 @@ _Text = str | None
 
 
 def doctor(
-    join: Annotated[_Text, typer.Option("--join", metavar="URL", help="Ask this controller too: clocks and network of its nodes.", show_default=False)] = None,
-    run: Annotated[_Text, typer.Option("--run", metavar="DIR", help="The same, of the job in this run directory.", show_default=False)] = None,
-    token_file: Annotated[_Text, typer.Option("--token-file", metavar="FILE", help="File with the job's token, for --join.", show_default=False)] = None,
+    join: Annotated[_Text, typer.Option("--join", metavar="URL", help="Also check the clocks and network of this controller's nodes.", show_default=False)] = None,
+    run: Annotated[_Text, typer.Option("--run", metavar="DIR", help="Like --join, for the job in this run directory.", show_default=False)] = None,
+    token_file: Annotated[_Text, typer.Option("--token-file", metavar="FILE", help="File with the job token, for --join.", show_default=False)] = None,
     tls_cert: Annotated[_Text, typer.Option("--tls-cert", metavar="FILE", help="This machine's certificate (PEM), for --join.", show_default=False)] = None,
-    tls_key: Annotated[_Text, typer.Option("--tls-key", metavar="FILE", help="Its key.", show_default=False)] = None,
-    tls_ca: Annotated[_Text, typer.Option("--tls-ca", metavar="FILE", help="The authority that signed every node's certificate.", show_default=False)] = None,
-    slots: Annotated[int, typer.Option("--slots", min=1, metavar="N", help="Workers that this machine is to run.")] = 8,
-    ranks: Annotated[int | None, typer.Option("--ranks", min=1, metavar="N", help="Ranks of the whole job [--slots].", show_default=False)] = None,
-    port: Annotated[list[int] | None, typer.Option("--port", min=1, max=65_535, metavar="PORT", help="A port that has to be free; can be repeated [29400, as a warning].", show_default=False)] = None,
-    log_dir: Annotated[Path, typer.Option("--log-dir", metavar="DIR", help="Where run directories will lie.")] = Path("keepstep-runs"),
+    tls_key: Annotated[_Text, typer.Option("--tls-key", metavar="FILE", help="Private key (PEM) for --tls-cert.", show_default=False)] = None,
+    tls_ca: Annotated[_Text, typer.Option("--tls-ca", metavar="FILE", help="Certificate (PEM) of the authority that signed the certificates of all nodes.", show_default=False)] = None,
+    slots: Annotated[int, typer.Option("--slots", min=1, metavar="N", help="Number of workers planned for this machine.")] = 8,
+    ranks: Annotated[int | None, typer.Option("--ranks", min=1, metavar="N", help="Number of ranks in the whole job. [default: --slots]", show_default=False)] = None,
+    port: Annotated[list[int] | None, typer.Option("--port", min=1, max=65_535, metavar="PORT", help="Port that must be free. Can be repeated. [default: 29400, which only warns]", show_default=False)] = None,
+    log_dir: Annotated[Path, typer.Option("--log-dir", metavar="DIR", help="Directory that will hold the run directories.")] = Path("keepstep-runs"),
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
-    gpu: Annotated[bool, typer.Option("--gpu", help="Run a kill, hang and migration test on all visible GPUs instead.", show_default=False)] = False,
-    state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu [{GPU_STATE_MB}].", show_default=False)] = None,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Instead of the usual checks, test a kill, a hang and a migration on all visible GPUs.", show_default=False)] = False,
+    state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu. [default: {GPU_STATE_MB}]", show_default=False)] = None,
 ) -> None:  # fmt: skip
-    """Check this machine (and, with --join, the network between the nodes) before a job needs it."""
+    """Check that this machine is ready to run a job.
+
+    With --join or --run, also checks the network between the nodes. Each problem is printed with a
+    suggested fix. Exits with code 1 if a check fails; warnings do not affect the exit code.
+    """
     from keepstep.errors import UsageError
     from keepstep.tools.doctor.checks import find_controller, run_checks
 

@@ -11,16 +11,20 @@ from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
 
 
 def drain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node to empty.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Why, for the ledger.")] = "asked for by hand",
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Node to drain.")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "asked for by hand",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="Follow the moves for so long; 0: only ask.")] = 600.0,
+    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="How long to wait for the migrations; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
-    """Move every rank of a node away while training goes on, and start nothing new there."""
-    from keepstep.cli.progress import follow_moves, players_of
-    from keepstep.client.job import request
+    """Migrate all ranks off a node and stop using it.
+
+    Training continues during the migrations. No new worker starts on the node until you run `keepstep
+    undrain`.
+    """
+    from keepstep.cli.progress import follow_moves
+    from keepstep.client.job import players_of, request
 
     found = find_job(None, run, join, token_file)
     before = players_of(found, node)

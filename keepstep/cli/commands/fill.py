@@ -16,21 +16,21 @@ app = typer.Typer(
     add_completion=False,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    help="Have idle spares run low-priority commands; a rank that needs the slot has them evicted.",
+    help="Run low-priority backfill jobs on idle spares.\n\nA backfill job is evicted when a rank needs its slot.",
     no_args_is_help=True,
 )
 
 
 @app.command(context_settings={"ignore_unknown_options": True})
 def add(
-    command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="The command and its words.", show_default=False)],
-    priority: Annotated[int, typer.Option("--priority", metavar="N", help="Higher ones start first and are evicted last.")] = 0,
-    directory: Annotated[str | None, typer.Option("--directory", metavar="DIR", help="Where it is started [here; with --join: where the node's agent was].", show_default=False)] = None,
+    command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="Command to run, with its arguments.", show_default=False)],
+    priority: Annotated[int, typer.Option("--priority", metavar="N", help="Jobs with a higher priority start first and are evicted last.")] = 0,
+    directory: Annotated[str | None, typer.Option("--directory", metavar="DIR", help="Working directory. [default: the current directory; with --join, that of the node's agent]", show_default=False)] = None,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
-    """Queue a command."""
+    """Queue a backfill job."""
     from keepstep.client.job import JobElsewhere, request
 
     found = find_job(None, run, join, token_file)
@@ -51,9 +51,9 @@ def list_(
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    as_json: Annotated[bool, typer.Option("--json", help="As JSON.", show_default=False)] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
 ) -> None:
-    """Show what is queued, what runs where, and how what is over has ended."""
+    """List queued, running and finished backfill jobs."""
     from keepstep.client.job import ask, controller_of
 
     found = find_job(None, run, join, token_file)
@@ -89,12 +89,12 @@ def list_(
 
 @app.command()
 def remove(
-    fill: Annotated[int, typer.Argument(metavar="N", min=1, help="Its number in `keepstep fill list`.", show_default=False)],
+    fill: Annotated[int, typer.Argument(metavar="N", min=1, help="Job number, as shown by `keepstep fill list`.", show_default=False)],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
-    """Take a fill job back: out of the queue, or off its slot."""
+    """Remove a backfill job, stopping it if it is running."""
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/fill/remove", {"fill": fill})

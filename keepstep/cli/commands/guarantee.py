@@ -13,7 +13,7 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions
 
 _Ledger = Annotated[
     Path,
-    typer.Argument(metavar="LEDGER", help="A ledger.sqlite, or its run directory.", show_default=False),
+    typer.Argument(metavar="LEDGER", help="A ledger.sqlite file, or its run directory.", show_default=False),
 ]
 
 
@@ -24,7 +24,10 @@ def _text(name: str, help: str, metavar: str) -> typer.models.OptionInfo:
 
 @app.callback()
 def guarantee() -> None:
-    """What was promised, counted from the ledgers (docs/guarantee.md)."""
+    """Report the share of failures recovered without lost progress.
+
+    The figures are computed from job ledgers, by the rules in docs/guarantee.md.
+    """
 
 
 @app.command()
@@ -32,33 +35,43 @@ def report(
     ledgers: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[LEDGER]...", help="Ledgers, run directories, or folders of them [keepstep-runs]."
+            metavar="[LEDGER]...",
+            help="Ledgers, run directories, or directories that contain them. [default: keepstep-runs]",
         ),
     ] = None,
     since: Annotated[
-        str | None, _text("--from", "Failures from this day or moment on (UTC).", "DATE")
+        str | None, _text("--from", "Count only failures from this date or time on (UTC).", "DATE")
     ] = None,
-    until: Annotated[str | None, _text("--to", "Failures before it.", "DATE")] = None,
+    until: Annotated[
+        str | None, _text("--to", "Count only failures before this date or time (UTC).", "DATE")
+    ] = None,
     start: Annotated[
         str | None,
-        _text("--contract-start", "First day of the contract [that of the first job].", "DATE"),
+        _text("--contract-start", "First day of the contract. [default: the day of the first job]", "DATE"),
     ] = None,
     target: Annotated[
-        str, _text("--target", "Share of supported failures to be resolved [90%].", "PERCENT")
+        str, _text("--target", "Share of supported failures that must be resolved. [default: 90%]", "PERCENT")
     ] = "90%",
     credit: Annotated[
         str,
-        _text("--credit", "Of the next renewal or expansion, when a year misses it [25%].", "PERCENT"),
+        _text(
+            "--credit",
+            "Credit on the next renewal or expansion if a contract year misses the target. [default: 25%]",
+            "PERCENT",
+        ),
     ] = "25%",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
     as_html: Annotated[
-        bool, typer.Option("--html", help="Print one self-contained page.", show_default=False)
+        bool, typer.Option("--html", help="Print a self-contained HTML page.", show_default=False)
     ] = False,
     as_markdown: Annotated[
-        bool, typer.Option("--md", help="Print Markdown, as without any of the three.", show_default=False)
+        bool, typer.Option("--md", help="Print Markdown. This is the default format.", show_default=False)
     ] = False,
 ) -> None:
-    """Failures, how many of them cost no progress, and each with its evidence."""
+    """List failures and the share that lost no progress.
+
+    Each failure is shown with the evidence for its classification.
+    """
     from keepstep.core.accounting.guarantee import Terms
     from keepstep.core.accounting.guarantee import report as count
     from keepstep.errors import UsageError
@@ -86,13 +99,20 @@ def report(
 def verify(
     ledger: _Ledger,
     head: Annotated[
-        list[str] | None, _text("--head", "A hash that was printed earlier; may be repeated.", "HASH")
+        list[str] | None,
+        _text(
+            "--head", "Ledger head printed earlier, which the chain must contain. Can be repeated.", "HASH"
+        ),
     ] = None,
     public_key: Annotated[
-        Path | None, _text("--public-key", "Check the signed heads in it (PEM, Ed25519).", "FILE")
+        Path | None,
+        _text("--public-key", "Ed25519 public key (PEM) with which to verify the signed heads.", "FILE"),
     ] = None,
 ) -> None:
-    """Check the hash chain; name the first entry that was altered, removed or moved."""
+    """Verify a ledger's hash chain.
+
+    Reports the first entry that was altered, removed or moved.
+    """
     from keepstep.tools.guarantee.ledgers import verified
 
     typer.echo(verified(ledger, head or (), public_key))
@@ -101,17 +121,24 @@ def verify(
 @app.command()
 def correct(
     ledger: _Ledger,
-    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
-    because: Annotated[str, _text("--because", "What shows it, in one line.", "TEXT")],
-    by: Annotated[str, _text("--by", "Who says so.", "NAME")],
+    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
+    because: Annotated[str, _text("--because", "One-line justification for the correction.", "TEXT")],
+    by: Annotated[str, _text("--by", "Name of the person who makes the correction.", "NAME")],
     cause: Annotated[
-        str | None, _text("--cause", "hardware, network, host, software of the user, ...", "CAUSE")
+        str | None,
+        _text(
+            "--cause", "Corrected cause, such as hardware, network, host or 'software of the user'.", "CAUSE"
+        ),
     ] = None,
     not_resolved: Annotated[
-        bool, typer.Option("--not-resolved", help="It did cost progress.", show_default=False)
+        bool,
+        typer.Option("--not-resolved", help="Mark the incident as having lost progress.", show_default=False),
     ] = False,
 ) -> None:
-    """Add a correction to a finished ledger: a new entry, which can put a failure into the figure, never take one out."""
+    """Append a correction to the ledger of a finished job.
+
+    A correction can add a failure to those that are counted, but can never remove one.
+    """
     from keepstep.tools.guarantee.ledgers import add_correction
 
     typer.echo(add_correction(ledger, number, because=because, by=by, cause=cause, not_resolved=not_resolved))

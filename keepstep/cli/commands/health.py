@@ -12,17 +12,17 @@ from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_job_of
 app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
 
-@app.callback(invoke_without_command=True, help="Show every node and GPU with its newest health readings.")
+@app.callback(invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
 def health(
     ctx: typer.Context,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Only this node [all].", show_default=False)] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Every reading, not only the loud ones and GPUs.", show_default=False)] = False,
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Show only this node.", show_default=False)] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Show every reading, including informational ones and the state of each source.", show_default=False)] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
 ) -> None:  # fmt: skip
-    """Ask the controller and draw what it knows."""
+    """Show the latest health readings of every node and GPU."""
     ctx.obj = (run, join, token_file)
     if ctx.invoked_subcommand is not None:
         return
@@ -46,23 +46,27 @@ def health(
     Console().print(health_table(answer, everything=everything))
 
 
-@app.command(help="Report one node's health for a site's own check.")
+@app.command()
 def report(
     ctx: typer.Context,
-    kind: Annotated[str, typer.Option("--kind", metavar="NAME", help="What was checked, in your own words.", show_default=False)],
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="The node, as `keepstep health` names it.", show_default=False)] = None,
-    gpu: Annotated[int | None, typer.Option("--gpu", min=0, metavar="N", help="The GPU [the whole node].", show_default=False)] = None,
-    severity: Annotated[str, typer.Option("--severity", metavar="LEVEL", help="info, warn or critical.")] = "warn",
-    detail: Annotated[str, typer.Option("--detail", metavar="TEXT", help="One line for people.", show_default=False)] = "",
-    value: Annotated[float | None, typer.Option("--value", metavar="X", help="What was measured.", show_default=False)] = None,
-    limit: Annotated[float | None, typer.Option("--limit", metavar="X", help="What it should stay below.", show_default=False)] = None,
-    code: Annotated[int | None, typer.Option("--code", metavar="N", help="A code, such as an Xid.", show_default=False)] = None,
-    directory: Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Drop it into this directory of the node instead of asking the controller.", show_default=False)] = None,
+    kind: Annotated[str, typer.Option("--kind", metavar="NAME", help="Name of the check, of your choice.", show_default=False)],
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Node name, as shown by `keepstep health`.", show_default=False)] = None,
+    gpu: Annotated[int | None, typer.Option("--gpu", min=0, metavar="N", help="GPU index. [default: the whole node]", show_default=False)] = None,
+    severity: Annotated[str, typer.Option("--severity", metavar="LEVEL", help="Severity: info, warn or critical.")] = "warn",
+    detail: Annotated[str, typer.Option("--detail", metavar="TEXT", help="One-line description.", show_default=False)] = "",
+    value: Annotated[float | None, typer.Option("--value", metavar="X", help="Measured value.", show_default=False)] = None,
+    limit: Annotated[float | None, typer.Option("--limit", metavar="X", help="Upper limit for --value.", show_default=False)] = None,
+    code: Annotated[int | None, typer.Option("--code", metavar="N", help="Error code, such as an Xid.", show_default=False)] = None,
+    directory: Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Write the report to this drop directory on the node instead of sending it to the controller.", show_default=False)] = None,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
-    """Through the controller, or by a file in the node's drop directory: neither waits for what follows."""
+    """Submit the result of your own health check.
+
+    The result goes to the controller, or with --dir to the node's drop directory. The command does not wait
+    for the health policy to act.
+    """
     from keepstep.client.health_reports import drop_report
     from keepstep.client.job import request
     from keepstep.core.policy.health_report import posted, reported

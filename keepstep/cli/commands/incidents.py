@@ -15,7 +15,7 @@ _Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=
 app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
 
-@app.callback(invoke_without_command=True)
+@app.callback(invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
 def incidents(
     ctx: typer.Context,
     run: Run = None,
@@ -23,10 +23,13 @@ def incidents(
     token_file: TokenFile = None,
     as_json: _Json = False,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Check the ledger's hash chain.", show_default=False)
+        bool, typer.Option("--verify", help="Also verify the ledger's hash chain.", show_default=False)
     ] = False,
 ) -> None:
-    """List a job's incidents; `show N` tells one in full."""
+    """List a job's failures and migrations.
+
+    Use `keepstep incidents show N` for the details of one incident.
+    """
     ctx.obj = (run, join, token_file)
     if ctx.invoked_subcommand is not None:
         return
@@ -56,7 +59,7 @@ def incidents(
 @app.command()
 def show(
     ctx: typer.Context,
-    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
+    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
@@ -66,12 +69,16 @@ def show(
         typer.Option(
             "--trace",
             metavar="FILE",
-            help="Write a timeline for Perfetto or chrome://tracing in place of the story.",
+            help="Write a timeline for Perfetto or chrome://tracing instead of printing the description.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """One incident: decision and reason, a timeline, who waited for whom, and where the evidence lies."""
+    """Show the details of one incident.
+
+    Prints the recovery decision and its reason, a timeline, which ranks waited for which, and where the
+    diagnostics are stored.
+    """
     from keepstep.client.job import find_incident
     from keepstep.client.views.incident import story
 
@@ -88,16 +95,21 @@ def show(
 @app.command()
 def bundle(
     ctx: typer.Context,
-    number: Annotated[int, typer.Argument(metavar="N", help="The incident's number.", min=1)],
+    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
     out: Annotated[
         Path | None,
-        typer.Option("--out", metavar="FILE", help="The archive [incident-N.tar.gz].", show_default=False),
+        typer.Option(
+            "--out", metavar="FILE", help="Archive to write. [default: incident-N.tar.gz]", show_default=False
+        ),
     ] = None,
 ) -> None:
-    """Pack what every node kept of an incident into one .tar.gz, with a summary at its top."""
+    """Collect an incident's diagnostics into a .tar.gz archive.
+
+    The archive holds a summary and the diagnostics from every node.
+    """
     from keepstep.client.bundle import make_bundle
     from keepstep.client.job import find_incident
 

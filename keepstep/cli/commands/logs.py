@@ -16,16 +16,16 @@ if TYPE_CHECKING:
 
 
 def logs(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="A run directory.", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="The same [the newest under keepstep-runs].", show_default=False)] = None,
+    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Go on until the job ends.", show_default=False)] = False,
-    rank: Annotated[int | None, typer.Option("--rank", metavar="R", min=0, help="Only this rank, across the workers that played it.", show_default=False)] = None,
-    node: Annotated[str | None, typer.Option("--node", metavar="N", help="Only workers of this node.", show_default=False)] = None,
-    since: Annotated[str | None, typer.Option("--since", metavar="WHEN", help="10m, 2h, 14:30, or 2026-11-30T14:30.", show_default=False)] = None,
+    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing new lines until the job ends.", show_default=False)] = False,
+    rank: Annotated[int | None, typer.Option("--rank", metavar="R", min=0, help="Show only this rank, across all workers that have run it.", show_default=False)] = None,
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Show only the workers of this node.", show_default=False)] = None,
+    since: Annotated[str | None, typer.Option("--since", metavar="WHEN", help="Show only lines since this time: 10m, 2h, 14:30 or 2026-11-30T14:30.", show_default=False)] = None,
 ) -> None:  # fmt: skip
-    """Show what the workers wrote, over all nodes, in the order of time."""
+    """Show worker output from all nodes in time order."""
     from keepstep.agent.logs.reader import Query
     from keepstep.client.log_query import check_query, open_streams, parse_since, tell_missing
 

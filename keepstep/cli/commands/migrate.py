@@ -11,17 +11,20 @@ from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
 
 
 def migrate(
-    rank: Annotated[int, typer.Option("--rank", min=0, metavar="R", help="The rank to move.", show_default=False)],
-    to: Annotated[str, typer.Option("--to", metavar="NODE", help="The node to move it to [the best spare anywhere].", show_default=False)] = "",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Why, for the ledger.")] = "asked for by hand",
+    rank: Annotated[int, typer.Option("--rank", min=0, metavar="R", help="Rank to migrate.", show_default=False)],
+    to: Annotated[str, typer.Option("--to", metavar="NODE", help="Target node. [default: the best spare on any node]", show_default=False)] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "asked for by hand",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="Follow the move for so long; 0: only ask.")] = 600.0,
+    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="How long to wait for the migration; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
-    """Move a rank to a spare while training goes on: nothing is computed again."""
-    from keepstep.cli.progress import follow_moves, players_of
-    from keepstep.client.job import request
+    """Migrate a rank to a spare while training continues.
+
+    No step is recomputed.
+    """
+    from keepstep.cli.progress import follow_moves
+    from keepstep.client.job import players_of, request
 
     found = find_job(None, run, join, token_file)
     asked = asked_by(run, join, token_file)

@@ -10,25 +10,28 @@ from keepstep.exit_codes import EXIT_USAGE
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
-_File = Annotated[str | None, typer.Option("--policy", metavar="FILE", help="A policy file [the built-in policy].", show_default=False)]  # fmt: skip
+_File = Annotated[str | None, typer.Option("--policy", metavar="FILE", help="Policy file. [default: the built-in policy]", show_default=False)]  # fmt: skip
 
 
 @app.callback()
 def _policy() -> None:
-    """What is done about health signals: show, check, test."""
+    """Show, check or test the health policy.
+
+    The policy decides how Keepstep responds to health signals.
+    """
 
 
 @app.command()
 def show(policy: _File = None) -> None:
-    """Print the whole policy as TOML: every rule in its order."""
+    """Print the policy as TOML, with its rules in order."""
     from keepstep.config.policy_file import write_policy
 
     typer.echo(write_policy(_policy_of(policy)), nl=False)
 
 
 @app.command()
-def check(file: Annotated[str, typer.Argument(metavar="FILE", help="A policy file.")]) -> None:
-    """Name everything that is wrong with a policy file, by its line, and rules that would never act."""
+def check(file: Annotated[str, typer.Argument(metavar="FILE", help="Policy file to check.")]) -> None:
+    """Check a policy file for errors and unreachable rules."""
     from pathlib import Path
 
     from keepstep.config.policy_file import check_policy, lines_of_rules, read_text
@@ -49,11 +52,11 @@ def check(file: Annotated[str, typer.Argument(metavar="FILE", help="A policy fil
 
 @app.command("test")
 def try_on(
-    events: Annotated[str, typer.Argument(metavar="EVENTS.jsonl", help="Recorded signals, one JSON object a line.")],
+    events: Annotated[str, typer.Argument(metavar="EVENTS.jsonl", help="Recorded signals, one JSON object per line.")],
     policy: _File = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the decisions as JSON, one a line.", show_default=False)] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per decision.", show_default=False)] = False,
 ) -> None:  # fmt: skip
-    """Say what the policy would have done about recorded signals, and why."""
+    """Replay recorded signals and show the policy's decisions."""
     import json
     from pathlib import Path
 

@@ -1,8 +1,4 @@
-"""`keepstep prove`: the user's own script, twice left alone and once harmed, compared bit for bit.
-
-Only when the two undisturbed runs agree does the third say anything about Keepstep. Here are the command line
-and the folder of the runs; `prove_runs` carries them out. Exit codes: EXIT_* there, and docs/commands/prove.md.
-"""
+"""The `keepstep prove` command. Its exit codes are described in docs/commands/prove.md."""
 
 from __future__ import annotations
 
@@ -56,23 +52,27 @@ REFUSED = {
 
 def prove(
     ctx: typer.Context,
-    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="The training script.")] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Its arguments.")] = None,
-    ranks: Annotated[int, typer.Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Ranks of each run.")] = 2,
-    kill: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="SIGKILL the worker of rank R in step S (the first is 0). Can be repeated.")] = None,
-    stop: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="SIGSTOP it instead. Can be repeated.")] = None,
-    spares: Annotated[int, typer.Option(min=0, max=4096, metavar="N", help="Spares of the run with faults.")] = 1,
-    ignore: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Leave out a reported value, such as a speed. Can be repeated.")] = None,
-    limit: Annotated[float | None, typer.Option(min=1.0, metavar="SECONDS", help="The longest that one run may take [without faults: none; with: 10 times the undisturbed, and 300].", show_default=False)] = None,
-    keep: Annotated[Path | None, typer.Option(metavar="DIR", help="Keep the three run directories here.", show_default=False)] = None,
+    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script.")] = None,
+    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
+    ranks: Annotated[int, typer.Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
+    kill: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
+    stop: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
+    spares: Annotated[int, typer.Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
+    ignore: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
+    limit: Annotated[float | None, typer.Option(min=1.0, metavar="SECONDS", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]", show_default=False)] = None,
+    keep: Annotated[Path | None, typer.Option(metavar="DIR", help="Keep the three run directories in this directory.", show_default=False)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
-    module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module, as in python -m.", show_default=False)] = False,
+    module: Annotated[bool, typer.Option("-m", "--module", help="Run SCRIPT as a Python module, like python -m.", show_default=False)] = False,
     no_python: Annotated[bool, typer.Option("--no-python", "--no_python", hidden=True)] = False,
     log_dir: Annotated[str | None, typer.Option("--log-dir", "--log_dir", hidden=True)] = None,
     nnodes: Annotated[str | None, typer.Option(hidden=True)] = None,
     max_restarts: Annotated[str | None, typer.Option("--max-restarts", "--max_restarts", hidden=True)] = None,
 ) -> None:  # fmt: skip
-    """Run a script twice undisturbed and once with faults, and compare every value and tensor bit for bit."""
+    """Verify that a script recovers from faults bit for bit.
+
+    Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
+    reported value and every tensor is compared.
+    """
     from rich.console import Console
 
     from keepstep.config.script_check import check_script

@@ -21,17 +21,21 @@ COMMAND: dict[str, Any] = {
 
 
 def replicas(
-    target: Annotated[str | None, typer.Argument(metavar="[RUN_DIR | SCRIPT]", help="A run directory; with --ranks, a training script.", show_default=False)] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="The script's arguments.", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="A run directory [the newest under keepstep-runs].", show_default=False)] = None,
+    target: Annotated[str | None, typer.Argument(metavar="[RUN_DIR | SCRIPT]", help="Run directory of the job, or with --ranks a training script. [default: the newest run in keepstep-runs]", show_default=False)] = None,
+    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    ranks: Annotated[int | None, typer.Option("--ranks", min=1, max=4096, metavar="N", help="Try SCRIPT here with N ranks, for two updates.", show_default=False)] = None,
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=4096, metavar="M", help="With --ranks: as if the ranks lay on M nodes.")] = 1,
-    limit: Annotated[float, typer.Option("--limit", min=1.0, metavar="SECONDS", help="With --ranks: how long the two updates may take.")] = 600.0,
+    ranks: Annotated[int | None, typer.Option("--ranks", min=1, max=4096, metavar="N", help="Run SCRIPT on this machine with N ranks for two optimizer steps, and inspect its state.", show_default=False)] = None,
+    nodes: Annotated[int, typer.Option("--nodes", min=1, max=4096, metavar="M", help="With --ranks, assume that the ranks are spread over M nodes.")] = 1,
+    limit: Annotated[float, typer.Option("--limit", min=1.0, metavar="SECONDS", help="With --ranks, the time limit for the two steps.")] = 600.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
 ) -> None:  # fmt: skip
-    """Show which bytes of a job's state have how many live twins, on which nodes, and what has none."""
+    """Show how a job's state is replicated across ranks.
+
+    Lists how many live copies each part of the state has, which nodes hold them, and which state has no
+    replica.
+    """
     import json
 
     from keepstep.errors import UsageError

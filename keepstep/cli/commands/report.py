@@ -27,12 +27,15 @@ COMMAND = {"cls": _Command}
 
 
 def report(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="A run directory.", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="The same [the newest under keepstep-runs].", show_default=False)] = None,
-    html: Annotated[str | None, typer.Option("--html", metavar="[FILE]", help="Write a page that needs no network [report.html in the run directory].", show_default=False)] = None,
-    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Another node's run directory, for its ranks' reports; may be repeated.", show_default=False)] = None,
+    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    html: Annotated[str | None, typer.Option("--html", metavar="[FILE]", help="Write a self-contained HTML report to FILE, or to report.html in the run directory if FILE is omitted.", show_default=False)] = None,
+    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.", show_default=False)] = None,
 ) -> None:  # fmt: skip
-    """Loss, step times, incidents, stalls and goodput of a run, running or ended."""
+    """Summarize a run's loss, step times, incidents and goodput.
+
+    Works for running and finished jobs.
+    """
     from keepstep.client.job import find_run
     from keepstep.errors import UsageError
     from keepstep.tools.report.collect import collect_facts

@@ -8,19 +8,23 @@ import typer
 
 
 def simulate(
-    trace: Annotated[str, typer.Argument(metavar="TRACE", help="A failure trace (CSV or JSON lines), or 'llama3': the sample.")],
-    gpus: Annotated[int, typer.Option(min=1, max=65_536, metavar="N", help="Ranks of the job, one a GPU.")],
-    spares: Annotated[int | None, typer.Option(min=0, max=65_536, metavar="N", help="Spare GPUs [two nodes].", show_default=False)] = None,
-    node_gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs of a node.")] = 8,
-    replicas: Annotated[int, typer.Option(min=1, metavar="N", help="Ranks that hold the same state.")] = 2,
-    repair: Annotated[str, typer.Option(metavar="TIME", help="Until a failed machine is back, on average, where the trace does not say.")] = "12h",
-    recovery: Annotated[str, typer.Option(metavar="TIME", help="From a new map of ranks to the first new step.")] = "5s",
-    start: Annotated[str, typer.Option(metavar="TIME", help="Until a new worker is ready.")] = "2min",
-    seed: Annotated[int, typer.Option(metavar="N", help="The same seed gives the same story.")] = 1,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Print what the controller says.", show_default=False)] = False,
+    trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV or JSON Lines), or 'llama3' for the bundled sample.")],
+    gpus: Annotated[int, typer.Option(min=1, max=65_536, metavar="N", help="Number of GPUs in the job, with one rank each.")],
+    spares: Annotated[int | None, typer.Option(min=0, max=65_536, metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
+    node_gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = 8,
+    replicas: Annotated[int, typer.Option(min=1, metavar="N", help="Number of ranks that hold the same state.")] = 2,
+    repair: Annotated[str, typer.Option(metavar="TIME", help="Mean repair time of a failed machine, where the trace gives none.")] = "12h",
+    recovery: Annotated[str, typer.Option(metavar="TIME", help="Time from reassigning the ranks to the first new step.")] = "5s",
+    start: Annotated[str, typer.Option(metavar="TIME", help="Startup time of a new worker.")] = "2min",
+    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Print the controller's log.", show_default=False)] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print every failure and the rates as JSON.", show_default=False)] = False,
 ) -> None:  # fmt: skip
-    """Say which failures of a trace would have been resolved, and how."""
+    """Simulate recovery from the failures in a trace.
+
+    Replays the trace through the real controller in virtual time, and reports which failures would have
+    been resolved and how. TIME is a duration such as 30s, 15min or 3h.
+    """
     import json
     from pathlib import Path
 

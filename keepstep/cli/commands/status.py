@@ -11,14 +11,17 @@ from keepstep.cli.output import warn
 
 
 def status(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="A run directory.", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="The same [the newest under keepstep-runs].", show_default=False)] = None,
+    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
     join: Join = None,
     token_file: TokenFile = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
-    watch: Annotated[bool, typer.Option("--watch", help="Look again until the job ends.", show_default=False)] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until the job ends.", show_default=False)] = False,
 ) -> None:  # fmt: skip
-    """Show ranks, step and newest incident of a job, running or ended."""
+    """Show a job's ranks, current step and latest incident.
+
+    Works for running and finished jobs.
+    """
     from keepstep.client.job import status_of
     from keepstep.client.views.status import MAX_ROWS
 

@@ -10,12 +10,12 @@ from keepstep.cli.job_options import Join, Run, TokenFile, find_job
 
 
 def undrain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node that may be used again.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Node to return to service.")],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
-    """Let a drained node be used again."""
+    """Return a drained node to service."""
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/undrains", {"node": node})

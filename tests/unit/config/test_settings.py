@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from pathlib import Path
 
@@ -9,8 +10,10 @@ import pytest
 
 from keepstep.config import options
 from keepstep.config.settings import SETTINGS, resolve
+from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError
 from keepstep.launcher import head as launch
+from keepstep.wire.messages import JobSpec
 
 
 def resolved(
@@ -155,3 +158,16 @@ def test_a_firewall_and_a_slow_network_have_their_settings(tmp_path: Path) -> No
     environ = {"KEEPSTEP_JOB_TOKEN": "a-token-of-the-tests", "KEEPSTEP_PEER_PORT": "29402"}
     node, _ = options.choose_agent({"join": "node0"}, environ=environ, directory=tmp_path)
     assert node.peer_port == 29402
+
+
+def test_defaults_of_lower_layers_match_the_settings(tmp_path: Path) -> None:
+    """`JobSpec` and `JobConfig` cannot import the settings, so they repeat some defaults."""
+    chosen = options.choose(
+        {}, script="t", args=(), launch="module", both=False, environ={}, directory=tmp_path, controller_only=True
+    )  # fmt: skip
+    spec, config = launch._spec(chosen), launch._machine_config(chosen)
+    default_spec = JobSpec(job=spec.job, script="t", args=(), world_size=1)
+    derived = ("launch", "ranks_per_node", "working_dir", "env", "judged_above")
+    assert spec == dataclasses.replace(default_spec, **{name: getattr(spec, name) for name in derived})
+    for name in ("spares", "spare_timeout_s", "spare_check_s", "spare_memory_bytes", "nodes", "replace_unit"):
+        assert getattr(config, name) == getattr(JobConfig(world_size=1), name), name
