@@ -30,7 +30,7 @@ from tests.prefork.commands import WITH_TORCH
 from tests.unit.trainer.distributed.slow_broadcast import tensor_of
 
 RANKS, ROUNDS, FREE_S = 3, 30, 20.0
-HALF_WAY = Path(__file__).with_name("half_way.py")
+HALF_WAY = Path(__file__).with_name("slow_broadcast.py")
 
 
 def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:

@@ -1,6 +1,6 @@
 """An agent's side between nodes in a process of its own, for tests that stop or kill it. Prints its address.
 
-usage: agent_of_another_node.py NODE HOST TOKEN [PORT]
+usage: backup_agent.py NODE HOST TOKEN [PORT]
 """
 
 from __future__ import annotations

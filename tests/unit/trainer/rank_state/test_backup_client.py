@@ -33,7 +33,7 @@ from keepstep.wire.messages import PeerFetch
 from keepstep.wire.shared_memory import Page
 
 TOKEN = "t" * 32
-HOST = Path(__file__).parent / "agent_of_another_node.py"
+HOST = Path(__file__).parent / "backup_agent.py"
 WAIT_S = 20.0
 
 
