@@ -65,14 +65,6 @@ class Cursor(DataCursor):
         self._seed_is_older = False  # persistent workers: no seed was drawn at this epoch's start
         self._deaths_seen = children_ended()
 
-    @property
-    def batches_per_epoch(self) -> int | None:
-        """Length of one epoch in batches; None when the sampler has no length."""
-        try:
-            return len(self._source)
-        except TypeError:
-            return None
-
     # ---- serving --------------------------------------------------------------------------------
 
     def next_batch(self) -> Any:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from torch import Tensor
-from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._dtensor_spec import DTensorSpec
 
@@ -62,39 +60,5 @@ def describe(tensors: Mapping[str, Tensor]) -> str:
     return ", ".join(places) or "a whole copy"
 
 
-def replica_ranks(tensors: Mapping[str, Tensor], world_size: int) -> tuple[int, ...] | None:
-    """Global ranks that hold the same bytes as this one, itself included; None when meshes do not tell.
-
-    Plain tensors count as held by all ranks, which pipeline stages contradict: compare identities then.
-    """
-    twins = set(range(world_size))
-    for tensor in tensors.values():
-        if (spec := _spec_of(tensor)) is not None:
-            ranks = _twins_in(spec.mesh, _sharded_dims(spec))
-            if ranks is None:
-                return None
-            twins &= ranks
-    return tuple(sorted(twins))
-
-
 def _sharded_dims(spec: DTensorSpec) -> Sequence[int]:
     return [dim for dim, placement in enumerate(spec.placements) if not placement.is_replicate()]
-
-
-def _twins_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
-    """Ranks of the root mesh that share this rank's coordinates along the sharded dimensions."""
-    root = mesh._get_root_mesh()
-    here = root.get_coordinate()
-    if here is None or mesh.mesh_dim_names is None or root.mesh_dim_names is None:
-        if root is not mesh or here is None:
-            return None
-        root_dims = list(sharded)
-    else:
-        names = [mesh.mesh_dim_names[dim] for dim in sharded]
-        if any(name not in root.mesh_dim_names for name in names):
-            return None  # a flattened dimension
-        root_dims = [root.mesh_dim_names.index(name) for name in names]
-    place: list[Any] = [slice(None)] * root.ndim
-    for dim in root_dims:
-        place[dim] = here[dim]
-    return set(root.mesh[tuple(place)].flatten().tolist())

@@ -95,11 +95,10 @@ def test_skipped_batches_are_not_loaded():
 
 def test_counters_name_the_next_batch():
     cursor = Cursor(LOADERS["sequential"](), 2)
-    assert (cursor.epoch, cursor.batch, cursor.batches_served, cursor.batches_per_epoch) == (0, 0, 0, 6)
+    assert (cursor.epoch, cursor.batch, cursor.batches_served) == (0, 0, 0)
     for _ in range(7):
         cursor.next_batch()
     assert (cursor.epoch, cursor.batch, cursor.batches_served) == (1, 1, 7)
-    assert Cursor(LOADERS["without length"](), 1).batches_per_epoch is None
 
 
 def test_without_epochs_the_cursor_never_ends():

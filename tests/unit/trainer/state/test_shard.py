@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import multiprocessing
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.distributed.tensor.parallel.ddp import _pre_dp_module_transform
@@ -24,9 +26,43 @@ from keepstep.trainer.parallel import wrappers
 from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.state import fingerprint
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.state.shard import describe, replica_ranks, shard_identity
+from keepstep.trainer.state.shard import _sharded_dims, _spec_of, describe, shard_identity
 
 WORLD = 4
+
+
+def replica_ranks(tensors: Mapping[str, Tensor], world_size: int) -> tuple[int, ...] | None:
+    """Global ranks that hold the same bytes as this one, itself included; None when meshes do not tell.
+
+    Plain tensors count as held by all ranks, which pipeline stages contradict: compare identities then.
+    """
+    twins = set(range(world_size))
+    for tensor in tensors.values():
+        if (spec := _spec_of(tensor)) is not None:
+            ranks = _twins_in(spec.mesh, _sharded_dims(spec))
+            if ranks is None:
+                return None
+            twins &= ranks
+    return tuple(sorted(twins))
+
+
+def _twins_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
+    """Ranks of the root mesh that share this rank's coordinates along the sharded dimensions."""
+    root = mesh._get_root_mesh()
+    here = root.get_coordinate()
+    if here is None or mesh.mesh_dim_names is None or root.mesh_dim_names is None:
+        if root is not mesh or here is None:
+            return None
+        root_dims = list(sharded)
+    else:
+        names = [mesh.mesh_dim_names[dim] for dim in sharded]
+        if any(name not in root.mesh_dim_names for name in names):
+            return None  # a flattened dimension
+        root_dims = [root.mesh_dim_names.index(name) for name in names]
+    place: list[Any] = [slice(None)] * root.ndim
+    for dim in root_dims:
+        place[dim] = here[dim]
+    return set(root.mesh[tuple(place)].flatten().tolist())
 
 
 def in_child(function, *arguments):
