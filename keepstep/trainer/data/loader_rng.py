@@ -16,12 +16,9 @@ from typing import Any
 import torch
 
 from keepstep.trainer.rank_state import rng
+from keepstep.trainer.state.generators import host_state
 
 PackedRng = dict[str, bytes]
-
-
-def _host_state() -> dict[str, Any]:
-    return {name: state for name, state in rng.capture().items() if name != "cuda"}
 
 
 def _reseeded(name: str, packed: bytes) -> Any:
@@ -43,7 +40,7 @@ class LoaderRng:
 
     def __init__(self) -> None:
         self._packer, self._global_packer = rng.Packer(), rng.Packer()
-        self._state = _host_state()
+        self._state = host_state()
         self.packed: PackedRng = self._packer.pack(self._state)
         self.private_from: dict[str, int] = {}
 
@@ -56,7 +53,7 @@ class LoaderRng:
     @contextlib.contextmanager
     def fetching(self, batch: int) -> Iterator[None]:
         """Install the stream's generators while it produces batch number `batch` of the epoch."""
-        outer = _host_state()
+        outer = host_state()
         shared = {name: state for name, state in outer.items() if name not in self.private_from}
         for name, packed in self._global_packer.pack(shared).items():
             if packed != self.packed.get(name, packed):
@@ -71,7 +68,7 @@ class LoaderRng:
         try:
             yield
         finally:
-            self._state = _host_state()
+            self._state = host_state()
             self.packed = self._packer.pack(self._state)
             if private:
                 rng.restore(self._state | {name: outer[name] for name in private})

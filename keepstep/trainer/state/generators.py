@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,14 +16,32 @@ from keepstep.errors import UsageError
 from keepstep.trainer.state import serialization
 
 
+def host_state() -> dict[str, Any]:
+    """Return a copy of the state of the global generators: "torch", "random" and, once imported, "numpy"."""
+    state: dict[str, Any] = {"torch": torch.get_rng_state(), "random": random.getstate()}
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and hasattr(numpy, "random"):
+        state["numpy"] = numpy.random.get_state()
+    return state
+
+
+def set_host_state(state: Mapping[str, Any]) -> None:
+    """Restore the result of `host_state`. NumPy's generator is left alone if it was not captured."""
+    torch.set_rng_state(state["torch"])
+    random.setstate(state["random"])
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and state.get("numpy") is not None:
+        numpy.random.set_state(state["numpy"])
+
+
 def capture(generators: Sequence[Any] = ()) -> bytes:
     """The state of all host generators and of `generators`, about 12 KB."""
-    numpy = sys.modules.get("numpy")
+    host = host_state()
     return serialization.to_bytes(
         {
-            "torch": torch.get_rng_state(),
-            "python": random.getstate(),
-            "numpy": None if numpy is None else numpy.random.get_state(legacy=False),
+            "torch": host["torch"],
+            "python": host["random"],
+            "numpy": host.get("numpy"),
             "others": [state_of(generator) for generator in generators],
         }
     )
@@ -37,11 +55,7 @@ def restore(captured: bytes, generators: Sequence[Any] = ()) -> None:
             f"the data loader has {len(generators)} random generators of its own, its record {len(states['others'])}: "
             "build the same loader in every process"
         )
-    torch.set_rng_state(states["torch"])
-    random.setstate(states["python"])
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and states["numpy"] is not None:
-        numpy.random.set_state(states["numpy"])
+    set_host_state({**states, "random": states["python"]})
     for generator, state in zip(generators, states["others"], strict=True):
         set_state_of(generator, state)
 

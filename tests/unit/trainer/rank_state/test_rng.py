@@ -46,11 +46,21 @@ def test_a_draw_is_seen_as_a_change_and_no_draw_as_none(name: str) -> None:
         assert before != packer.pack(rng.capture())
 
 
-def test_a_generator_that_did_not_move_is_not_copied_again() -> None:
-    random.seed(1)
-    np.random.seed(1)
-    one, other = rng.capture(), rng.capture()
-    assert all(one[name] is other[name] for name in ("torch", "random", "numpy"))
+def test_an_unchanged_generator_is_not_packed_again() -> None:
+    packer = rng.Packer()
+    before = packer.pack(rng.capture())
+    assert packer.pack(rng.capture()) is before
+    torch.rand(1)
+    after = packer.pack(rng.capture())
+    assert after["random"] is before["random"] and after["numpy"] is before["numpy"]
+
+
+def test_a_change_late_in_the_state_is_seen() -> None:
+    packer = rng.Packer()
+    before = packer.pack(rng.capture())
+    version, words, gauss = random.getstate()
+    random.setstate((version, (*words[:300], words[300] ^ 1, *words[301:]), gauss))
+    assert packer.pack(rng.capture())["random"] != before["random"]
 
 
 BLOCK = 624  # words of a Mersenne Twister: after so many draws its position is the same again
@@ -79,15 +89,6 @@ def test_a_whole_block_of_draws_is_seen(draw: Callable[[], object]) -> None:
         }
         assert now == truly
         assert sum(now[name] != before[name] for name in now) == 1
-
-
-@pytest.mark.parametrize("name", DRAWS)
-def test_a_torch_or_python_of_another_layout_costs_time_and_nothing_else(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rng, "_torch_at", 0)
-    monkeypatch.setattr(rng, "_python_at", 0)
-    test_a_draw_is_seen_as_a_change_and_no_draw_as_none(name)
 
 
 @pytest.mark.parametrize("name", DRAWS)
