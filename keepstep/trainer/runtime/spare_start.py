@@ -20,8 +20,7 @@ from keepstep.core.events import WorkerIdle
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
-from keepstep.trainer import forkserver
-from keepstep.trainer.runtime import local_rank
+from keepstep.trainer.runtime import local_rank, script_runner
 from keepstep.trainer.runtime.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, set_rank_environment
 from keepstep.wire import codec, framing
@@ -107,9 +106,9 @@ def main() -> None:
     command = sys.argv[1:]
     if (arguments := _python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
-            forkserver.show_as(command, os.environ)
+            script_runner.show_as(command, os.environ)
         guard_rank_variables(wait_for_rank)
-        forkserver.run([command[0], "-u", *arguments])
+        script_runner.run([command[0], "-u", *arguments])
         return
     # Wrapper scripts often derive CUDA_VISIBLE_DEVICES or a CPU binding from LOCAL_RANK.
     guard_rank_variables(wait_for_rank, keep_local_rank=bool(local_rank.cuda_devices()))

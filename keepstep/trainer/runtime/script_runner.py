@@ -1,0 +1,111 @@
+"""Run a Python command line in this process, as if a new interpreter had been started with it. Must not import torch."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import runpy
+import sys
+import types
+from collections.abc import Mapping, Sequence
+from types import TracebackType
+from typing import Any
+
+CANNOT_OPEN = 2  # what Python itself exits with when there is no such script
+
+_PR_SET_MM, _PR_SET_MM_MAP = 35, 14
+_MAP_FIELDS = (
+    *("start_code", "end_code", "start_data", "end_data", "start_brk", "brk", "start_stack"),
+    *("arg_start", "arg_end", "env_start", "env_end", "auxv"),
+)
+_shown: Any = None  # the kernel reads it for as long as the process lives
+
+
+class _MemoryMap(ctypes.Structure):
+    """struct prctl_mm_map of linux/prctl.h."""
+
+    _fields_ = (
+        *((name, ctypes.c_uint64) for name in _MAP_FIELDS),
+        ("auxv_size", ctypes.c_uint32),
+        ("exe_fd", ctypes.c_int32),
+    )
+
+
+def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Have /proc/self/cmdline and environ say these, as after an exec. Raises OSError."""
+    global _shown
+    with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
+        fields = file.read().rpartition(")")[2].split()
+    words = b"".join(os.fsencode(word) + b"\0" for word in command)
+    pairs = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in environment.items())
+    shown = ctypes.create_string_buffer(words + pairs)
+    start = ctypes.addressof(shown)
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.sbrk.restype, libc.sbrk.argtypes = ctypes.c_void_p, [ctypes.c_ssize_t]
+    # Fields of proc(5), which counts from 1; the name and what stands before it are cut off.
+    code_from, code_to, stack, data_from, data_to, brk = (
+        int(fields[n - 3]) for n in (26, 27, 28, 45, 46, 47)
+    )
+    middle = start + len(words)
+    told = _MemoryMap(
+        *(code_from, code_to, data_from, data_to, brk, libc.sbrk(0), stack),
+        *(start, middle, middle, middle + len(pairs), 0, 0, -1),
+    )
+    size = ctypes.c_ulong(ctypes.sizeof(told))
+    if libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, ctypes.byref(told), size, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_MM_MAP)")
+    _shown = shown
+
+
+def run(command: Sequence[str]) -> None:
+    """Run `[python, -u, ...]` with a script, `-m MODULE` or `-c CODE`, as Python itself would."""
+    sys.orig_argv = list(command)
+    _reseed()
+    words = list(command[2:])
+    if words[0] == "-m":
+        sys.argv = words[1:]
+        sys.path[0] = os.getcwd()
+        _guarded(lambda: runpy._run_module_as_main(words[1]))  # type: ignore[attr-defined]
+        return
+    if words[0] == "-c":
+        sys.modules["__main__"], sys.argv = types.ModuleType("__main__"), ["-c", *words[2:]]
+        _guarded(lambda: exec(words[1], vars(sys.modules["__main__"])))
+        return
+    script = words[0]
+    try:
+        with open(script, "rb") as file:
+            source = file.read()
+    except OSError as error:
+        print(f"{command[0]}: can't open file {script!r}: {error}", file=sys.stderr)
+        sys.exit(CANNOT_OPEN)
+    script = os.path.abspath(script)
+    main = types.ModuleType("__main__")
+    main.__dict__.update(__file__=script, __builtins__=__builtins__, __cached__=None, __package__=None)
+    sys.modules["__main__"], sys.argv = main, words
+    sys.path[0] = os.path.dirname(os.path.realpath(script))
+    _guarded(lambda: exec(compile(source, script, "exec"), main.__dict__))
+
+
+def _reseed() -> None:
+    """What draws its seed from the system when it is imported does so again: no two workers start alike."""
+    random.seed()
+    if (numpy := sys.modules.get("numpy")) is not None:
+        numpy.random.seed()
+
+
+def _guarded(work: Any) -> None:
+    """An exception of the script is told as at the top of a program, without the frames of this file."""
+    try:
+        work()
+    except Exception as error:
+        error.__traceback__ = _script_frames(error.__traceback__)
+        sys.excepthook(type(error), error, error.__traceback__)
+        sys.stderr.flush()
+        sys.exit(1)
+
+
+def _script_frames(trace: TracebackType | None) -> TracebackType | None:
+    while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
+        trace = trace.tb_next
+    return trace
