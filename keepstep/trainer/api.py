@@ -7,13 +7,15 @@ import math
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
 import torch._dynamo  # the first optimizer takes half a second to import it: a spare has that behind it
 import torch.distributed as dist
 
-from keepstep.core.events import WorkerIdle
+from keepstep.core.actions import CheckSpare, ServeMigration
+from keepstep.core.events import KeepPerRank, WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect, Connected
 from keepstep.errors import ProtectionError, StepInterrupted, UsageError
@@ -22,29 +24,35 @@ from keepstep.trainer import passthrough
 from keepstep.trainer.cuda import nccl
 from keepstep.trainer.data.factory import cursor_for
 from keepstep.trainer.data.loader_workers import keep_belongings
+from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.process_group import BACKEND_NAME, register
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.distributed.replay_log import Journal
 from keepstep.trainer.loop.loop import Loop
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.unmanaged import UnmanagedUpdates, track_joins
+from keepstep.trainer.migration.source import Lender
 from keepstep.trainer.parallel.pipelines import begin_every_step_clean
-from keepstep.trainer.parallel.wrappers import note_new_ones
+from keepstep.trainer.parallel.wrappers import note_new_ones, with_built
 from keepstep.trainer.rank_state.recorder import check_per_rank
 from keepstep.trainer.recovery.promotion import Promotion, fetch_journal, tell_journal
 from keepstep.trainer.recovery.recovery import connect_group, meet, open_fabric
+from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import devices, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
 from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.faults import Faults, read_check_faults
+from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.shutdown import Ends, decides_on_rubbish
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
-from keepstep.trainer.torch_compat import NCCL, supports_hot_spares, unavailable
+from keepstep.trainer.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unregistered.watch import watch_unregistered
 from keepstep.trainer.validation.update_inputs import notice_schedulers
+from keepstep.wire.messages import DumpStacks
 from keepstep.wire.shared_memory import Phase
 
 SPAWNED = (
@@ -61,6 +69,19 @@ COLLECTIVE_BEFORE_FINISH = (
 )
 
 _current: Run | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Worker:
+    """The components of a protected worker, built by `init`."""
+
+    session: Session
+    progress: Progress
+    faults: Faults
+    lender: Lender
+    promotion: Promotion
+    reports: Reports
+    unmanaged: UnmanagedUpdates
 
 
 def init(
@@ -90,7 +111,7 @@ def init(
     if disabled or not launched:
         devices.select_cuda_device(backend)
         passthrough.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
-        _current = Run(None, None, None)
+        _current = Run(None)
         return _current
     if "nccl" in (backend or "") and (reason := unavailable(NCCL)):
         from keepstep.trainer import fallback
@@ -105,20 +126,28 @@ def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:
     session = Session(Identity.from_environment())
+    progress, faults, lender = Progress(), Faults.from_environment(session), Lender(session)
+    spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
+    ends = Ends(session, progress)
+    session.on_device_error = ends.device_failed
+    session.subscribe(DumpStacks, lambda _: ends.dump_stacks())
+    session.subscribe(CheckSpare, lambda _: spare_check.again())
+    session.subscribe(ServeMigration, lambda order: lender.begin(order.target))
+    session.subscribe(KeepPerRank, lambda order: session.protected.diverged.pending.extend(order.names))
+    session.start()
     enter_init(session)
     keep_belongings(os.path.dirname(session.identity.socket_path), session.identity.page_path)
     notice_schedulers()
     torch._dynamo.trace_rules.add(
         "keepstep"
     )  # compiled code calls our groups and hooks, and would compile them
-    session.ends = Ends(session)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
         setup_s = math.ceil(timeout_s(session, "communicator"))
         for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
             session.say(notice)
     session.page.enter(Phase.PARKED)
-    session.spare_check.before_parking()
+    spare_check.before_parking()
     if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
         devices.select_cuda_device(backend)
     session.link.send(WorkerIdle(worker=session.worker, readiness="warm", pid=os.getpid()))
@@ -131,6 +160,8 @@ def _init_protected(
     groups.connect_new = functools.partial(_connect_new_group, session)
     if generation is not None and generation.fresh:
         rank = _rank_in(session, generation)
+        # If an incident led here, it is over at the first commit.
+        progress.resumption_due = generation.number > 0
         _start_fresh(session, generation)
     else:
         rank = _rehearsal_rank(session) if generation is None else _rank_in(session, generation)
@@ -142,8 +173,9 @@ def _init_protected(
     if not session.rehearsing:
         session.tell(Connected(generation=session.generation_number))
     reports = Reports(session.identity.run_dir, session.worker)
-    session.unmanaged = UnmanagedUpdates(session, reports)
-    return Run(session, Promotion(session, rank, on_rank_change, symmetric=symmetric), reports)
+    unmanaged = UnmanagedUpdates(session, reports)
+    promotion = Promotion(session, rank, on_rank_change, symmetric=symmetric)
+    return Run(_Worker(session, progress, faults, lender, promotion, reports, unmanaged))
 
 
 def _connect_new_group(session: Session, group: Any) -> None:
@@ -179,7 +211,6 @@ def _rehearsal_rank(session: Session) -> int:
 def _start_fresh(session: Session, generation: Generation) -> None:
     """The world starts: groups connect as the script makes them, since building a model communicates."""
     session.join()
-    session.resumption_due = generation.number > 0  # an incident led here: it is over at the first commit
     action = session.next_action()
     if not isinstance(action, Connect):
         raise ProtectionError(f"a fresh generation begins with Connect, not with {action}")
@@ -196,13 +227,22 @@ def _start_fresh(session: Session, generation: Generation) -> None:
         session.strand()
 
 
+def _end_setup(session: Session) -> None:
+    """The script has built everything: refuse stray collectives."""
+    ddp.hand_over(with_built(session.protected.modules.values()))
+    session.groups.settle(place=Place.OUTSIDE)
+    protected = session.protected
+    if warning := devices.other_gpu_warning({**protected.parameters(), **protected.buffers()}):
+        session.say(f"warning: {warning}")
+        protected.mark_inexact(warning)
+
+
 class Run:
     """One training run as its script sees it. Unprotected when started without `keepstep run`."""
 
-    def __init__(self, session: Session | None, promotion: Promotion | None, reports: Reports | None) -> None:
-        self._session = session
-        self._promotion = promotion
-        self._reports = reports
+    def __init__(self, worker: _Worker | None) -> None:
+        self._worker = worker
+        self._session = None if worker is None else worker.session
         self._loop: Loop | None = None
         self._looped = False
         # Kept for use after dist.destroy_process_group().
@@ -232,10 +272,10 @@ class Run:
     @property
     def live(self) -> bool:
         """False while a spare rehearses: leave no trace then (files, experiment trackers)."""
-        if self._session is None:
+        if self._worker is None:
             return True
-        self._session.script_reads_live = True
-        return self._session.live
+        self._worker.progress.script_reads_live = True
+        return self._worker.session.live
 
     @property
     def rank(self) -> int:
@@ -267,9 +307,9 @@ class Run:
 
         Raises UsageError, by name, for what cannot be kept.
         """
-        session = self._session
-        if session is None:
+        if self._worker is None:
             return
+        session = self._worker.session
         if self._looped:
             session.unsupported("run.protect() after run.steps(): protect everything before the loop.")
             return
@@ -277,7 +317,7 @@ class Run:
         if per_rank:
             session.protected.add_per_rank(**per_rank)
             check_per_rank(session.protected, session.link.welcome.record_bytes)
-        session.faults.at("setup")
+        self._worker.faults.at("setup")
 
     def on_promote(self, work: Callable[[int], None]) -> Callable[[int], None]:
         """Call `work(rank)` on a worker that takes a rank over, from a dead one or in a planned move: the state is
@@ -311,42 +351,43 @@ class Run:
         if self._looped:
             raise UsageError("run.steps() a second time: a run has one loop; put all its phases into it.")
         self._looped = True
-        session = self._session
-        if session is None:
+        worker = self._worker
+        if worker is None:
             return iter(passthrough.PlainLoop(loader, epochs, until))
-        assert self._promotion is not None
-        assert self._reports is not None
-        assert session.unmanaged is not None
+        session = worker.session
         unprotected = functools.partial(self._unprotected_steps, loader, epochs, until)
-        if reason := session.unmanaged.obstacle():
+        if reason := worker.unmanaged.obstacle():
             return unprotected(reason)
         cursor = None if loader is None else cursor_for(session, loader, epochs)
-        session.protected.check(symmetric=self._promotion.symmetric)
+        session.protected.check(symmetric=worker.promotion.symmetric)
         if not session.rehearsing:
             session.learn_shard()
         self._loop = Loop(
             session,
-            self._reports,
+            worker.reports,
+            progress=worker.progress,
+            faults=worker.faults,
+            lender=worker.lender,
             cursor=cursor,
             until=until,
-            become_rank=self._promotion.become_rank,
+            become_rank=worker.promotion.become_rank,
             take_over=self._promoted,
         )
         tell_journal(session)
         begin_every_step_clean()
         if not session.rehearsing:
-            session.end_setup()
+            _end_setup(session)
         session.groups.close_loop = self._close_loop
-        return watch_unregistered(self._walk(session, self._loop, unprotected), session, loader)
+        return watch_unregistered(self._walk(worker, self._loop, unprotected), session, loader)
 
     def _walk(
-        self, session: Session, loop: Loop, unprotected: Callable[[str], Iterator[Any]]
+        self, worker: _Worker, loop: Loop, unprotected: Callable[[str], Iterator[Any]]
     ) -> Iterator[Step]:
-        assert session.unmanaged is not None
-        if reason := session.unmanaged.obstacle():  # join() was entered after run.steps() was called
+        session = worker.session
+        if reason := worker.unmanaged.obstacle():  # join() was entered after run.steps() was called
             yield from unprotected(reason)
             return
-        session.unmanaged.start_protected_loop()
+        worker.unmanaged.start_protected_loop()
         while True:
             try:
                 step = loop.next_step()
@@ -365,20 +406,18 @@ class Run:
     def _unprotected_steps(
         self, loader: Any, epochs: int | None, until: int | None, reason: str
     ) -> Iterator[passthrough.PlainStep]:
-        assert self._session is not None
-        assert self._session.unmanaged is not None
+        assert self._worker is not None
         self._loop = None
-        self._session.unmanaged.start_unprotected_loop(reason)
+        self._worker.unmanaged.start_unprotected_loop(reason)
         return iter(passthrough.PlainLoop(loader, epochs, until))
 
     def _close_loop(self) -> None:
         """After a `break`, wait until every rank has left the loop."""
-        session = self._session
-        assert session is not None
         assert self._loop is not None
-        if not session.closed_gates and decides_on_rubbish(session):
+        session, progress = self._loop.session, self._loop.progress
+        if not progress.closed_gates and decides_on_rubbish(session, progress):
             session.leave("the script left its loop over a step that is void", status=EXIT_PEER_LOST)
-        while not session.closed_gates:
+        while not progress.closed_gates:
             self._loop.pass_empty_gate()
         session.set_past_barriers(True)
 
@@ -388,18 +427,19 @@ class Run:
 
         An invalid call raises UsageError in the first steps. Later it is ignored, with one warning.
         """
-        if self._session is None or self._reports is None or not self._session.live:
+        worker = self._worker
+        if worker is None or not worker.session.live:
             return
         try:
             if self._loop is not None and self._loop.in_block and self._loop.gate.passed:
                 raise UsageError(LATE_REPORT)
-            self._reports.add(values)
+            worker.reports.add(values)
         except UsageError as error:
-            if self._session.page.step <= LAST_REJECTED_STEP:
+            if worker.session.page.step <= LAST_REJECTED_STEP:
                 raise
             if not self._warned_of_report:
                 self._warned_of_report = True
-                self._session.say(f"{caller_location()}: ignored: {error}")
+                worker.session.say(f"{caller_location()}: ignored: {error}")
 
     def finish(self, work: Callable[[], None]) -> None:
         """Do `work` once, on rank 0, after the loop, protected: if its player dies, the replacement does it.
@@ -419,7 +459,7 @@ class Run:
         session.set_past_barriers(False)
         done = False
         self._finishes += 1
-        while session.closed_gates <= self._finishes:  # one gate ends the loop, and one each work
+        while self._loop.progress.closed_gates <= self._finishes:  # one gate ends the loop, and one each work
             if self.rank == 0 and not done:
                 session.page.enter(Phase.ASIDE)
                 session.groups.settle(place=Place.LAST_WORK)

@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from keepstep.trainer import torch_compat
+from keepstep.trainer import torch_internals
 
 
 def load(name: str) -> Any:
     """`init` or `Run`."""
     missing = [
-        piece for piece in torch_compat.missing() if piece.purpose not in torch_compat.OPTIONAL_FEATURES
+        piece for piece in torch_internals.missing() if piece.purpose not in torch_internals.OPTIONAL_FEATURES
     ]
     if missing:
         from keepstep.trainer import fallback
 
-        fallback.REASON = torch_compat.explain(missing)
+        fallback.REASON = torch_internals.explain(missing)
         return getattr(fallback, name)
     from keepstep.trainer import api
 

@@ -14,17 +14,14 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from keepstep.errors import ProtectionError, UsageError
-from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.cuda.work import Communicators, DeviceWork
 from keepstep.trainer.distributed.replay_log import outputs_of
-
-if TYPE_CHECKING:
-    from keepstep.trainer.cuda.nccl import NcclFabric
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "
@@ -45,7 +42,9 @@ class _Call(NamedTuple):
 class NcclGroup:
     """Has the collectives of a ProcessGroup. Those on CUDA tensors return a `DeviceWork`."""
 
-    def __init__(self, fabric: NcclFabric, group: dist.ProcessGroup, backend: Any, store: dist.Store) -> None:
+    def __init__(
+        self, fabric: Communicators, group: dist.ProcessGroup, backend: Any, store: dist.Store
+    ) -> None:
         self._fabric, self._group, self._store = fabric, group, store
         self.backend = backend
         self.in_rendezvous = self.connecting = False

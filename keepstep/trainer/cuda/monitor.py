@@ -36,9 +36,8 @@ _CAPTURE_MODE_RELAXED = 2
 
 def monitored_fabric(session: Session, hostname: str) -> NcclFabric:
     """Create the fabric of the session's current store, and start its monitor."""
-    assert session.ends is not None
     fabric = NcclFabric(hostname, torch.device("cuda", torch.cuda.current_device()))
-    fabric.on_device_error = session.ends.device_failed
+    fabric.on_device_error = session.on_device_error
     fabric.monitor = threading.Thread(target=Monitor(session, fabric).run, name="keepstep-gpu", daemon=True)
     fabric.monitor.start()
     return fabric

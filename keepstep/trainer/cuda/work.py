@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import threading
+from collections.abc import Iterable
+from typing import Any, Protocol
 
 import torch
 
-if TYPE_CHECKING:
-    from keepstep.trainer.cuda.nccl import NcclFabric
+
+class Communicators(Protocol):
+    """The NCCL communicators of one generation (`NcclFabric`), as their groups and operations use them."""
+
+    device: torch.device
+    failure: str
+    aborting: threading.Event
+
+    def check(self) -> None: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+    def check_device(self) -> None: ...
+
+    def aborted_on_device(self) -> torch.Tensor: ...
+
+    def wait_for_event(self, event: Any) -> None: ...
+
+    def synchronize(self, works: Iterable[Any]) -> None: ...
 
 
 class DeviceWork:
@@ -19,7 +38,7 @@ class DeviceWork:
     """
 
     def __init__(
-        self, fabric: NcclFabric, *, needs_host_wait: bool = False, preserved: torch.Tensor | None = None
+        self, fabric: Communicators, *, needs_host_wait: bool = False, preserved: torch.Tensor | None = None
     ) -> None:
         self._fabric = fabric
         self.needs_host_wait = needs_host_wait

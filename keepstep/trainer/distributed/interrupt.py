@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
@@ -20,13 +20,20 @@ from keepstep.errors import StepInterrupted
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
-    from keepstep.trainer.distributed.registry import Groups
-
 MARKS = 16  # each costs a microsecond or two a step
 _CALL = nn.Module._call_impl.__code__
 
 
-def leave_lost_step(groups: Groups) -> None:
+class StepStatus(Protocol):
+    """Whether the current step has failed, as the registry of process groups reports it."""
+
+    poisoned: bool
+
+    @property
+    def in_lost_step(self) -> bool: ...
+
+
+def leave_lost_step(groups: StepStatus) -> None:
     """Raise StepInterrupted when the calling thread is the script's own and computes a lost step."""
     if groups.in_lost_step and threading.current_thread() is threading.main_thread():
         raise StepInterrupted("the job recovers: the rest of this step is void")
@@ -52,7 +59,7 @@ def end_forwards(interruption: StepInterrupted) -> None:
                     hook(module, names["args"], *more, names["result"])
 
 
-def mark_backward(parameters: Iterable[Tensor], groups: Groups) -> None:
+def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
     """Have a backward ask, too, whenever it has the gradient of one of at most MARKS parameters, spread over all.
 
     Not to DTensors: their layers communicate one by one.
@@ -72,7 +79,7 @@ def mark_backward(parameters: Iterable[Tensor], groups: Groups) -> None:
 class EarlyExit:
     """Has every module ask first, while a step is lost."""
 
-    def __init__(self, groups: Groups) -> None:
+    def __init__(self, groups: StepStatus) -> None:
         self._groups = groups
         self._handle: RemovableHandle | None = None
 

@@ -85,7 +85,9 @@ REFUSALS = {
 class ElasticGroup(dist.ProcessGroup):
     """The group that the script holds. `ranks`: its global ranks; `key`: the same at every member."""
 
-    def __init__(self, registry: Groups, name: str, ranks: list[int], group_rank: int, size: int) -> None:
+    def __init__(
+        self, registry: Groups[ElasticGroup], name: str, ranks: list[int], group_rank: int, size: int
+    ) -> None:
         super().__init__(group_rank, size)  # type: ignore[call-arg]
         self._own_rank = group_rank
         self._own_name = name
@@ -381,7 +383,7 @@ for _name in fake_collectives.ANSWERS:
         setattr(ElasticGroup, _name, _make(_name))
 
 
-def register(registry: Groups, *, devices: list[str]) -> None:
+def register(registry: Groups[ElasticGroup], *, devices: list[str]) -> None:
     """Make torch build elastic groups for the backend name "keepstep"."""
 
     def create(options: Any, backend_options: Any = None) -> ElasticGroup:

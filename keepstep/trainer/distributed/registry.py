@@ -12,17 +12,19 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from keepstep.errors import UsageError
 from keepstep.trainer.distributed.replay_log import Journal
 from keepstep.trainer.distributed.work import Operation, Waits
-from keepstep.wire.flight_recorder import Ring
+from keepstep.wire.flight_recorder import GroupRing, Ring
 from keepstep.wire.shared_memory import Page
 
 if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+    from keepstep.trainer.distributed.barriers import FarGate
     from keepstep.trainer.distributed.gloo import GlooFabric
-    from keepstep.trainer.distributed.process_group import ElasticGroup
 
 
 class Place(enum.StrEnum):
@@ -40,7 +42,7 @@ class Place(enum.StrEnum):
 
 ALLOWED = frozenset({Place.SETUP, Place.STEP, Place.ASIDE, Place.CLOSING})
 
-_registries: weakref.WeakSet[Groups] = weakref.WeakSet()
+_registries: weakref.WeakSet[Groups[Any]] = weakref.WeakSet()
 
 
 def reject(reason: str) -> None:
@@ -57,12 +59,24 @@ def _leave_to_the_parent() -> None:
 os.register_at_fork(after_in_child=_leave_to_the_parent)
 
 
-class Groups:
+class Member(Protocol):
+    """A process group, as the registry uses it."""
+
+    ranks: list[int]
+    ring: GroupRing | None
+    inner: ProcessGroup | None
+    far_gate: FarGate | None
+
+
+Group = TypeVar("Group", bound=Member)
+
+
+class Groups(Generic[Group]):
     """All elastic groups of this process, and whether they may communicate at this moment."""
 
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
-        self.members: list[ElasticGroup] = []
+        self.members: list[Group] = []
         self.place = Place.SETUP
         self.solo = False
         self.poisoned = False
@@ -79,7 +93,7 @@ class Groups:
         self.page: Page | None = None
         self.ring: Ring | None = None
         self.fabric: GlooFabric | None = None
-        self.connect_new: Callable[[ElasticGroup], None] | None = None
+        self.connect_new: Callable[[Group], None] | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
         # These two raise UsageError, or turn protection off and return.
         self.on_unsupported: Callable[[str], None] = reject
@@ -130,7 +144,7 @@ class Groups:
         if first and complain:
             self.on_failure(reason)
 
-    def add(self, group: ElasticGroup) -> None:
+    def add(self, group: Group) -> None:
         """A script made a group: connect it now (building a model communicates)."""
         if self.place not in (Place.SETUP, Place.AFTER_BREAK, Place.CLOSING):
             # Only rank 0 runs the work of run.finish(), so a group made there could never connect.
@@ -205,5 +219,5 @@ class Groups:
         for group in self.members:
             group.inner = group.far_gate = None
 
-    def __iter__(self) -> Iterator[ElasticGroup]:
+    def __iter__(self) -> Iterator[Group]:
         return iter(self.members)

@@ -9,18 +9,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 import torch.distributed as dist
 
 from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.distributed.interrupt import leave_lost_step
+from keepstep.trainer.distributed.interrupt import StepStatus, leave_lost_step
 
 if TYPE_CHECKING:
     from keepstep.trainer.distributed.gloo import GlooFabric
-    from keepstep.trainer.distributed.process_group import ElasticGroup
     from keepstep.trainer.distributed.replay_log import Told
+    from keepstep.wire.flight_recorder import GroupRing
 
 _Work = dist.distributed_c10d.Work
 LOOK_UP, LOOK_UP_OFTEN = timedelta(seconds=0.05), timedelta(seconds=0.005)  # often: once its group is cut
@@ -94,6 +94,35 @@ class Waits:
         return max(0, spent_ns - waited_ns)
 
 
+class OperationContext(StepStatus, Protocol):
+    """The registry of process groups, as a running collective uses it."""
+
+    waits: Waits
+
+    @property
+    def in_step(self) -> bool: ...
+
+    @property
+    def in_aside(self) -> bool: ...
+
+
+class OperationOwner(Protocol):
+    """The process group that started a collective."""
+
+    ring: GroupRing | None
+
+    @property
+    def registry(self) -> OperationContext: ...
+
+    def wait_for(self, work: Any) -> None: ...
+
+    def noted_failure(self, place: int) -> None: ...
+
+    def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None: ...
+
+    def keep_in_journal(self, told: Told, name: str, arguments: tuple[Any, ...]) -> None: ...
+
+
 class DoneWork(_Work):
     """A collective that was answered on the spot (rehearsal, or a poisoned step)."""
 
@@ -129,7 +158,7 @@ class Operation:
     def __init__(
         self,
         work: Any,
-        group: ElasticGroup,
+        group: OperationOwner,
         name: str,
         arguments: tuple[Any, ...],
         place: int,
@@ -240,7 +269,7 @@ class Operation:
 class BackgroundWork(_Work):
     """A running collective of a thread that the script started. `wait` raises ConnectionError when it failed."""
 
-    def __init__(self, work: Any, group: ElasticGroup, name: str, result: Any = None) -> None:
+    def __init__(self, work: Any, group: OperationOwner, name: str, result: Any = None) -> None:
         super().__init__()
         self._work, self._group, self._name, self._result = work, group, name, result
 

@@ -8,7 +8,7 @@ happen in here.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 
@@ -20,24 +20,56 @@ from keepstep.trainer.distributed.interrupt import mark_backward
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.scalers import Scalers
 from keepstep.trainer.loop.step_hooks import BarrierHook
+from keepstep.trainer.loop.warmup import Rehearsal
+from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome
+from keepstep.trainer.recovery.state_sync import StateExchange
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.validation.late_backward import refuse_later_backward
 from keepstep.trainer.validation.update_inputs import Unnamed
 from keepstep.wire.shared_memory import Phase
 
-if TYPE_CHECKING:
-    from keepstep.trainer.loop.loop import Loop
-    from keepstep.trainer.runtime.session import Session
-
 _GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # of every step
+
+
+class BarrierLoop(Protocol):
+    """The training loop, as the commit barrier uses it."""
+
+    in_block: bool
+
+    def before_gate(self, closed_gates: int) -> None: ...
+
+    def recover(self) -> Outcome: ...
+
+    def interrupt(self, outcome: Outcome) -> None: ...
 
 
 class Gate:
     """This rank's gate, and the hook that leads every optimizer through it."""
 
-    def __init__(self, session: Session, loop: Loop) -> None:
+    def __init__(
+        self,
+        session: Session,
+        loop: BarrierLoop,
+        *,
+        progress: Progress,
+        faults: Faults,
+        lender: Lender,
+        recorder: Recorder,
+        exchange: StateExchange,
+        rehearsal: Rehearsal,
+    ) -> None:
         self._session = session
         self._loop = loop
+        self._progress = progress
+        self._faults = faults
+        self._lender = lender
+        self._recorder = recorder
+        self._exchange = exchange
+        self._rehearsal = rehearsal
         self.passed = False  # in the block that is open
         self._known: set[int] = set()
         self._unnamed = Unnamed(session.protected)
@@ -53,7 +85,7 @@ class Gate:
         """Parameters and large buffers: no copy of them is kept for retrying a step."""
         if not self._loop.in_block:
             return []
-        protected, limit = self._session.protected, self._loop.recorder.small_bytes
+        protected, limit = self._session.protected, self._recorder.small_bytes
         parameters = [tensor for kind in protected.weights() for _, tensor in kind]
         return parameters + [buffer for buffer in protected.buffers().values() if buffer.nbytes > limit]
 
@@ -123,11 +155,11 @@ class Gate:
         session = self._session
         if not session.rehearsing:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
-            self._pass(session.closed_gates if closed_gates is None else closed_gates)
+            self._pass(self._progress.closed_gates if closed_gates is None else closed_gates)
             if session.machine.generation is generation:  # else it was a recovery
                 session.page.count_gate(time.monotonic_ns() - began_ns)
         else:
-            self._loop.rehearsal.at_gate()
+            self._rehearsal.at_gate()
         self.passed = True
         self.hook.barrier_passed()
 
@@ -137,24 +169,24 @@ class Gate:
             self._wait_for_device(session.fabric)
         if session.groups.finish_outstanding():
             loop.before_gate(closed_gates)
-            if session.lender.active:
-                session.lender.tell_due()
+            if self._lender.active:
+                self._lender.tell_due()
             actions = session.tell(_GRADIENTS_COMPLETED)
             entry = actions[0] if actions else None
             if isinstance(entry, EnterGate) and (passed := self._reduce(entry.pending)) is not None:
                 actions = session.tell(GatePassed(pending=passed) if passed else _GATE_PASSED)
                 if actions and isinstance(actions[-1], ApplyUpdate):
-                    if loop.exchange.offers:
-                        loop.exchange.withdraw()
-                    if session.lender.active:
-                        session.lender.after_gate(passed, loop)
+                    if self._exchange.offers:
+                        self._exchange.withdraw()
+                    if self._lender.active:
+                        self._lender.after_gate(passed, self._recorder, self._progress.closed_gates)
                     session.groups.settle(place=Place.AFTER_GATE)
-                    if session.faults.ordered:
-                        session.faults.at("after_gate")
+                    if self._faults.ordered:
+                        self._faults.at("after_gate")
                     session.groups.waits.end(session.page.phase_since_ns)
                     session.page.enter(Phase.UPDATE)
-                    if session.faults.ordered:
-                        session.faults.begin_update()
+                    if self._faults.ordered:
+                        self._faults.begin_update()
                     return
         outcome = loop.recover()
         if outcome is Outcome.ROLL:
@@ -180,8 +212,8 @@ class Gate:
         session.page.enter(Phase.GATE)
         if session.node_gate is not None:
             value = session.node_gate.reduce(pending, lambda: groups.poisoned)
-            if session.faults.ordered:
-                session.faults.miss_gate()
+            if self._faults.ordered:
+                self._faults.miss_gate()
             return None if groups.poisoned else value
         world = groups.members[0]
         if world.inner is None:
@@ -194,6 +226,6 @@ class Gate:
             if groups.observing and not groups.poisoned:
                 raise  # recovery is for protected jobs
             return None
-        if session.faults.ordered:
-            session.faults.miss_gate()
+        if self._faults.ordered:
+            self._faults.miss_gate()
         return None if groups.poisoned else gate.largest

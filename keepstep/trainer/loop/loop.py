@@ -18,17 +18,22 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.data.batches import Served, clone
+from keepstep.trainer.distributed.interrupt import end_forwards
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.commit_barrier import Gate
 from keepstep.trainer.loop.digests import Proof
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
 from keepstep.trainer.loop.warmup import Rehearsal
+from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.migration.target import Shadow
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome, Recovery, tell_resumed
 from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime import error_classifier
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
 from keepstep.trainer.state.accelerate_state import protect_accelerators
 from keepstep.trainer.state.tensor_bytes import read_ahead
@@ -54,6 +59,9 @@ class Loop:
         session: Session,
         reports: Reports,
         *,
+        progress: Progress,
+        faults: Faults,
+        lender: Lender,
         cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
@@ -61,22 +69,40 @@ class Loop:
     ) -> None:
         self.session = session
         self.reports = reports
+        self.progress = progress
+        self._faults = faults
+        self._lender = lender
         protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
         self.recorder = Recorder(session.page, session.protected, limit, session.checks)
         self.recorder.on_record = session.keeper.send
-        self.exchange = StateExchange(session, self.recorder)
+        self.exchange = StateExchange(session, self.recorder, faults, self.stand_at)
         self._strays = Strays(session)
         self.recovery = Recovery(
             session,
-            lambda action: self.exchange.receive(action, self),
+            self.exchange.receive,
             self._serve_standing,
             self.exchange.replicas,
+            progress=progress,
+            faults=faults,
+            lender=lender,
         )
-        self.gate = Gate(session, self)
+        shadow = Shadow(session, self.recorder, faults, self.stand_at)
+        self.rehearsal = Rehearsal(
+            session, self, shadow, progress=progress, reports=reports, cursor=cursor, become_rank=become_rank
+        )
+        self.gate = Gate(
+            session,
+            self,
+            progress=progress,
+            faults=faults,
+            lender=lender,
+            recorder=self.recorder,
+            exchange=self.exchange,
+            rehearsal=self.rehearsal,
+        )
         if session.device_type == "cuda":
             timing.install(session, self.gate)
-        self.rehearsal = Rehearsal(self, cursor, become_rank)
         self.proof = Proof(session, reports)
         self.in_block = False
         self._cursor = cursor
@@ -97,6 +123,15 @@ class Loop:
             for text in self._cursor.warnings(session.world_size):
                 session.say(text)
 
+    @property
+    def barrier_passed(self) -> bool:
+        return self.gate.passed
+
+    @property
+    def _steps_done(self) -> int:
+        """Committed steps of the script: without the gates after its last one."""
+        return self.session.machine.step_count - self.progress.closed_gates
+
     # ---- serving --------------------------------------------------------------------------------
 
     def next_step(self) -> Step:
@@ -116,14 +151,14 @@ class Loop:
             if self._took_over:  # it is the rank now, state and all, and has not served a step yet
                 self._took_over = False
                 self._take_over()
-            if session.closed_gates:  # this worker took over a rank that had finished
-                session.final_step = session.steps_done
-                self.proof.at_end(session.final_step)
+            if self.progress.closed_gates:  # this worker took over a rank that had finished
+                self.progress.final_step = self._steps_done
+                self.proof.at_end(self.progress.final_step)
                 raise StopIteration
             try:
                 step = self._serve()
             except StepInterrupted:  # in a collective of the loader
-                session.rewind_due = True
+                self.progress.rewind_due = True
                 continue
             if step is not None:
                 return step
@@ -135,10 +170,10 @@ class Loop:
         session = self.session
         while session.must_turn:
             if self.recover() is Outcome.REDO:
-                self.session.rewind_due = True
+                self.progress.rewind_due = True
             session.page.enter(Phase.BETWEEN)  # it waits no longer: others may, for its first batch
-        if self.session.rewind_due:
-            self.session.rewind_due = False
+        if self.progress.rewind_due:
+            self.progress.rewind_due = False
             self._put_back()
             self.gate.scalers.forget_step()
             self._micro = 0
@@ -206,7 +241,7 @@ class Loop:
         """Where the loop stands behind the batches served so far. None: without a loader, and one for each step."""
         if self._cursor is not None:
             return self._cursor.state()
-        if self._batches == self.session.steps_done and len(self._served) <= 1:
+        if self._batches == self._steps_done and len(self._served) <= 1:
             return None
         return {"served": self._batches + len(self._served)}
 
@@ -216,16 +251,16 @@ class Loop:
         cursor = self._start_cursor = self._place()
         if session.serving is not None:
             self._offer(cursor)
-        if session.lender.active:
-            session.lender.lend(cursor, session.closed_gates)
-        if session.faults.ordered:
-            session.faults.at("between")
+        if self._lender.active:
+            self._lender.lend(cursor, self.progress.closed_gates)
+        if self._faults.ordered:
+            self._faults.at("between")
         with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
             self.exchange.replicas.at_boundary()
             self.recorder.write_start(
-                machine.step_count, machine.lineage.digest, cursor, session.closed_gates
+                machine.step_count, machine.lineage.digest, cursor, self.progress.closed_gates
             )
-        if not self._described and is_due(machine.step_count, session.resumption_due):
+        if not self._described and is_due(machine.step_count, self.progress.resumption_due):
             self._described = True
             describe_state(session, self.recorder)
         if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
@@ -242,22 +277,22 @@ class Loop:
             cursor = self._start_cursor
         else:
             cursor = self._place()
-        self.exchange.offer(action, cursor, self.session.closed_gates)
+        self.exchange.offer(action, cursor, self.progress.closed_gates)
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
         session = self.session
         if session.serving is not None:
             action, session.serving = session.serving, None
-            self.exchange.offer(action, cursor, session.closed_gates)
+            self.exchange.offer(action, cursor, self.progress.closed_gates)
 
     def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
         """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
-        self.session.closed_gates = closed_gates
+        self.progress.closed_gates = closed_gates
         self._strays.forget()
         self._trailing.clear()
         self._served.clear()
         self._replay.clear()
-        self.session.rewind_due = False
+        self.progress.rewind_due = False
         self._micro = 0
         if self._cursor is not None and cursor is not None:
             self._cursor.restore(cursor, verify=own)
@@ -276,15 +311,15 @@ class Loop:
         if not session.rehearsing:
             session.page.enter(Phase.STEP)
             session.groups.settle(place=Place.STEP)
-            if session.faults.ordered:
-                session.faults.begin_block()
+            if self._faults.ordered:
+                self._faults.begin_block()
 
     def leave_block(self, error: BaseException | None) -> bool:
         """`with step:` ends. True: the exception is swallowed, the step is served again."""
         self.in_block = False
         session = self.session
-        if session.faults.ordered:
-            session.faults.end_block()
+        if self._faults.ordered:
+            self._faults.end_block()
         if session.rehearsing:
             if error is None and self.gate.passed:
                 self.rehearsal.committed()
@@ -297,7 +332,7 @@ class Loop:
         if self.gate.passed:
             self._commit()
         elif session.groups.poisoned:
-            self.session.rewind_due = True
+            self.progress.rewind_due = True
         else:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
         session.groups.settle(place=Place.OUTSIDE)
@@ -318,7 +353,7 @@ class Loop:
         if failure is not None:
             groups.poison(failure)
         if groups.poisoned:
-            self.session.rewind_due = True
+            self.progress.rewind_due = True
             return True
         return False
 
@@ -336,8 +371,8 @@ class Loop:
             assert session.rank is not None
             self.reports.flush(session.rank, after.step - 1, session.generation_number)
         session.keeper.await_kept()
-        if session.faults.ordered:
-            session.faults.at("gate")
+        if self._faults.ordered:
+            self._faults.at("gate")
 
     def recover(self) -> Outcome:
         """From a safe point of the user's thread to a new generation."""
@@ -348,7 +383,7 @@ class Loop:
 
     def interrupt(self, outcome: Outcome) -> None:
         """The gate recovered without a commit: unwind the block. Raises StepInterrupted."""
-        self.session.rewind_due = outcome is Outcome.REDO
+        self.progress.rewind_due = outcome is Outcome.REDO
         raise StepInterrupted(f"step {self.session.machine.step_count} is served again ({outcome.value})")
 
     def _commit(self) -> None:
@@ -356,8 +391,8 @@ class Loop:
         session = self.session
         session.page.enter(Phase.BLOCK_END)
         self.recorder.write_block_end()
-        if session.faults.ordered:
-            session.faults.at("block_end")
+        if self._faults.ordered:
+            self._faults.at("block_end")
         session.tell(_BLOCK_ENDED)
         session.groups.failed = ""
         session.page.step = session.machine.step_count
@@ -368,16 +403,47 @@ class Loop:
         now_ns = time.monotonic_ns()
         spent_ns = now_ns - self._committed_ns
         computed_ns = session.groups.waits.take(spent_ns)
-        if session.faults.ordered:
-            session.faults.note_block_time()
+        if self._faults.ordered:
+            self._faults.note_block_time()
         if self._committed_ns:
             session.page.count_step(spent_ns, computed_ns)
         self._committed_ns = now_ns
-        if session.resumption_due and not session.must_turn:
-            session.resumption_due = False
+        if self.progress.resumption_due and not session.must_turn:
+            self.progress.resumption_due = False
             tell_resumed(session, self.reports)
         self._strays.committed()
         self.proof.after_commit()
+
+    # ---- asides ---------------------------------------------------------------------------------
+
+    def enter_aside(self, place: Place) -> None:
+        """Enter `with step.aside():`."""
+        if self.in_block:
+            raise UsageError("step.aside() inside `with step:`: it stands before the block.")
+        if self.session.rehearsing:
+            self.rehearsal.ran_aside = True
+            return
+        if self.exchange.offers:  # an evaluation may swap other weights in
+            self.session.page.enter(Phase.WAITING)
+            self.exchange.await_copies()
+        self.session.page.enter(Phase.ASIDE)
+        self.session.groups.settle(place=place)
+        self._faults.at("aside")
+
+    def leave_aside(self, error: BaseException | None) -> bool:
+        """Leave `with step.aside():`. Return whether to suppress `error`."""
+        if self.session.rehearsing:
+            return False
+        groups = self.session.groups
+        groups.settle(place=Place.OUTSIDE)
+        if isinstance(error, StepInterrupted):
+            end_forwards(error)
+        if error is None or isinstance(error, StepInterrupted):
+            return True
+        if isinstance(error, Exception) and (groups.poisoned or groups.find_failure() is not None):
+            groups.poison(f"aside: {error}")
+            return True
+        return False
 
     # ---- the end --------------------------------------------------------------------------------
 
@@ -393,14 +459,14 @@ class Loop:
         self._replay.clear()
         self.gate.passed = False
         self._offer(self._place())
-        steps = session.steps_done
-        first = session.closed_gates == 0
+        steps = self._steps_done
+        first = self.progress.closed_gates == 0
         session.page.loop_exit_step = steps
         try:
             if first:
                 self._redeliver(retried)
-            self.gate.reach(closed_gates=session.closed_gates + 1)
-            session.closed_gates += 1
+            self.gate.reach(closed_gates=self.progress.closed_gates + 1)
+            self.progress.closed_gates += 1
             session.tell(_BLOCK_ENDED)
             session.page.step = session.machine.step_count
             session.groups.settle(place=Place.CLOSING)
@@ -408,12 +474,12 @@ class Loop:
         except StepInterrupted:
             session.page.loop_exit_step = None
             session.groups.settle(place=Place.OUTSIDE)
-            self.session.rewind_due = False
+            self.progress.rewind_due = False
             return False
         except Released:
-            session.closed_gates = ALL_CLOSED
+            self.progress.closed_gates = ALL_CLOSED
         if first:
-            session.final_step = steps
+            self.progress.final_step = steps
             self.proof.at_end(steps)
         session.page.enter(Phase.DONE)
         return True

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.errors import StepInterrupted
 from keepstep.trainer.data.base import DataCursor
+from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.migration.target import Shadow
 from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
-from keepstep.trainer.step import Step
-
-if TYPE_CHECKING:
-    from keepstep.trainer.loop.loop import Loop
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.step import Step, StepLoop
 
 REHEARSED_STEPS = 2  # DDP settles its buckets at the start of the second iteration: one is not enough
 UNGUARDED_ASIDE = (
@@ -33,11 +32,24 @@ def _steps_needed() -> int:
 class Rehearsal:
     """The sandbox's steps. `become_rank`: park until there is a rank; False: first follow its living player."""
 
-    def __init__(self, loop: Loop, cursor: DataCursor | None, become_rank: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        session: Session,
+        loop: StepLoop,
+        shadow: Shadow,
+        *,
+        progress: Progress,
+        reports: Reports,
+        cursor: DataCursor | None,
+        become_rank: Callable[[], bool],
+    ) -> None:
+        self._session = session
+        self._progress = progress
+        self._reports = reports
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
-        self._shadow = Shadow(loop.session)
+        self._shadow = shadow
         self.ran_aside = False
         self._done = 0
         self._needed = REHEARSED_STEPS
@@ -51,11 +63,11 @@ class Rehearsal:
             self._micro = 0
             if self._cursor is not None:
                 self._cursor.restart()
-            self._loop.reports.drop()
+            self._reports.drop()
             if self._become_rank():
-                self._shadow.settle(self._loop)
-                if self.ran_aside and not self._loop.session.script_reads_live:
-                    self._loop.session.say(UNGUARDED_ASIDE)
+                self._shadow.settle()
+                if self.ran_aside and not self._progress.script_reads_live:
+                    self._session.say(UNGUARDED_ASIDE)
                 return None
         batch = None
         if self._cursor is not None:

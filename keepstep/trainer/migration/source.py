@@ -25,7 +25,6 @@ from keepstep.transfer.pinned import Buffer
 from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
-    from keepstep.trainer.loop.loop import Loop
     from keepstep.trainer.rank_state.recorder import Recorder
     from keepstep.trainer.runtime.session import Session
 
@@ -147,7 +146,7 @@ class Lender:
         except (RuntimeError, OSError, ProtectionError):
             return False  # the store is going down: whoever cut it says why
 
-    def after_gate(self, passed: int, loop: Loop) -> None:
+    def after_gate(self, passed: int, recorder: Recorder, closed_gates: int) -> None:
         """The update begins. `passed`: what the gate said; the plan's number when all switch at this step's end."""
         self._withdraw(self._keys.state)
         session = self._session
@@ -156,15 +155,15 @@ class Lender:
             return
         gradients = {} if self._forced else gradients_of(session.protected.parameters())
         after = session.next_lineage
-        self._recorder = loop.recorder
+        self._recorder = recorder
         manifest, buffers = manifest_of(
             session,
             None,
-            session.closed_gates,
+            closed_gates,
             tensors=gradients,
             extra={
-                "buffers": loop.recorder.own_buffers(),
-                "gradients": loop.recorder.gradients.matter,
+                "buffers": recorder.own_buffers(),
+                "gradients": recorder.gradients.matter,
                 "lineage": {"digest": after.digest, "step": after.step, "tail": list(after.tail)},
             },
         )

@@ -9,7 +9,7 @@ state and is sent the whole of it.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
@@ -23,21 +23,20 @@ from keepstep.trainer.migration.source import Keys
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients
+from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.manifests import sums_of
-from keepstep.trainer.recovery.state_sync import copy_in_place, take_values
+from keepstep.trainer.recovery.state_sync import SetPosition, copy_in_place, take_values
 from keepstep.trainer.runtime import priority
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
+from keepstep.trainer.step import Step
 from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, receive, tell_source
 from keepstep.transfer.staging import Landing
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
-
-if TYPE_CHECKING:
-    from keepstep.trainer.loop.loop import Loop
-    from keepstep.trainer.runtime.session import Session
-    from keepstep.trainer.step import Step
 
 LOOK_S = 0.1  # how often a target that waits looks whether a generation has named it
 LONG_COPY_S = 1.0  # a copy that fails after this long is not saved by the source's short wait
@@ -55,8 +54,11 @@ class PreparedAnewError(Exception):
 class Shadow:
     """Follows one source until the switch. All of it runs on the user's thread."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
         self._session = session
+        self._recorder = recorder
+        self._faults = faults
+        self._stand_at = stand_at
         self._order: Prepare | None = None  # whom to follow
         self._held: int | None = None  # the step whose state lies in this worker's tensors
         self._seen = -1  # the newest step that the source has offered
@@ -142,7 +144,7 @@ class Shadow:
         session.tell(CopyStarted())
         began_s = time.monotonic()
         try:
-            result = copy_in_place(session, [self._address], key, manifest, self._tls)
+            result = copy_in_place(session, self._faults, [self._address], key, manifest, self._tls)
         except TransferError as error:
             self._look()
             self._failed_copies += fresh
@@ -222,12 +224,12 @@ class Shadow:
             )
             landing.land()
             # This worker's own forward was a rehearsal: what the source's has changed comes with the gradients.
-            step.loop.recorder.load_buffers(content)
+            self._recorder.load_buffers(content)
         except (TransferError, WireError, ValueError, KeyError, RuntimeError) as error:
             session.say(f"the gradients of step {switch.step} did not come: {error}")
             session.tell(CopyStarted())  # what is held is a step too old
             return False
-        take_values(session, step.loop.recorder, content)
+        take_values(session, self._recorder, content)
         step.number = switch.step
         self._switch = content
         return True
@@ -279,14 +281,14 @@ class Shadow:
                 raise NamedMeanwhileError
         return None, b""
 
-    def settle(self, loop: Loop) -> None:
+    def settle(self) -> None:
         """This worker plays the rank: what only the source knew of itself."""
         content, self._adopted = self._adopted, None
         session = self._session
         if content is None or not session.machine.has_state:
             return
-        record = loop.recorder.load(content["record"])
-        loop.stand_at(session.machine.step_count, record["cursor"], record["closed"], own=True)
+        record = self._recorder.load(content["record"])
+        self._stand_at(session.machine.step_count, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         session.page.step = session.machine.step_count
         session.link.send(

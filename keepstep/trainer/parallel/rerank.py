@@ -22,10 +22,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from keepstep.errors import UsageError
-from keepstep.trainer import torch_compat
+from keepstep.trainer import torch_internals
 from keepstep.trainer.data.samplers import sharding_samplers
 
-_UNAVAILABLE = torch_compat.unavailable(torch_compat.RERANK)
+_UNAVAILABLE = torch_internals.unavailable(torch_internals.RERANK)
 if not _UNAVAILABLE:
     from torch.distributed.fsdp._fully_shard._fsdp_common import (
         DataParallelMeshInfo,

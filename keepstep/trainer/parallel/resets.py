@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.trainer import torch_compat
+from keepstep.trainer import torch_internals
 from keepstep.trainer.parallel import legacy_fsdp
 from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
 
@@ -43,7 +43,7 @@ def _reset_fsdp(root: FSDPModule) -> None:
     state = root._get_fsdp_state()
     if not state._is_root:
         return  # None: never ran, so there is nothing to forget. False: a part of a model whose root is found, too
-    if torch_compat.BEFORE_2_13:
+    if torch_internals.BEFORE_2_13:
         legacy_fsdp.reset_iteration(state)
     else:
         root.reset_iter_state()
@@ -62,5 +62,5 @@ def _reset_fsdp(root: FSDPModule) -> None:
 def obstacle() -> str | None:
     """Why this PyTorch cannot reset the wrappers that the script has built, or None."""
     if any(isinstance(module, FSDPModule) for module in with_built()):
-        return torch_compat.unavailable(torch_compat.FSDP_RESET)
+        return torch_internals.unavailable(torch_internals.FSDP_RESET)
     return None

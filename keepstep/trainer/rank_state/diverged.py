@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
+
+from torch import Tensor
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.trainer.state import stateful
-from keepstep.trainer.state.optimizers import fits
-
-if TYPE_CHECKING:
-    from keepstep.trainer.state.registry import Protected
+from keepstep.trainer.state.optimizers import Shape, fits
 
 DIVERGED = "state that differs between ranks"  # its name among the per-rank objects
+
+
+class StateRegistry(Protocol):
+    """The part of `Protected` that `Diverged` uses."""
+
+    per_rank: dict[str, Any]
+
+    def tensors(self) -> dict[str, Tensor]: ...
+
+    def objects(self) -> dict[str, Any]: ...
+
+    def spec(self) -> dict[str, Shape]: ...
+
+    def ensure(self, spec: Mapping[str, Shape], /) -> dict[str, Tensor]: ...
+
+    def mark_inexact(self, reason: str, /) -> None: ...
 
 
 class Diverged:
@@ -21,12 +37,14 @@ class Diverged:
     Attributes:
         known: Every name that is known to differ.
         names: Those of them that this object backs up.
+        pending: Names found to differ, to be handled at the next step boundary. Any thread may append.
     """
 
-    def __init__(self, protected: Protected) -> None:
+    def __init__(self, protected: StateRegistry) -> None:
         self._protected = protected
         self.known: set[str] = set()
         self.names: set[str] = set()
+        self.pending: deque[str] = deque()
 
     def add(self, names: Iterable[str]) -> None:
         """Include these names in the rank's record from now on."""

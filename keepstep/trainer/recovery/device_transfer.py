@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from keepstep.trainer.replicas.checksums import checksums
+from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transfer import Manifest
 from keepstep.transfer.device_copy import DeviceCopy
@@ -34,7 +35,9 @@ def chunk_checksum(chunk: torch.Tensor) -> int:
     return checksums({"": chunk})[""]
 
 
-def serve(session: Session, targets: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]) -> None:
+def serve(
+    session: Session, faults: Faults, targets: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]
+) -> None:
     """Send to the targets that pick this source, and wait until all targets have called `release_sources`."""
     store, limit_s = session.store, timeout_s(session, "offer") + timeout_s(session, "copy")
     assert store is not None
@@ -46,13 +49,13 @@ def serve(session: Session, targets: Sequence[int], manifest: Manifest, buffers:
             pieces = [piece for piece in request["pieces"] if same and piece in on_device]
             store.set(f"device/{target}/pieces", json.dumps(pieces))
             if pieces:
-                _copy(session, target).send([on_device[piece] for piece in pieces])
+                _copy(session, faults, target).send([on_device[piece] for piece in pieces])
     for target in targets:
         store.get_within(f"device/{target}/received", limit_s)
 
 
 def fetch(
-    session: Session, sources: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]
+    session: Session, faults: Faults, sources: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]
 ) -> set[int]:
     """Fill the buffers that are on a GPU at both ends, and return their indices. TCP must deliver the rest."""
     store, target = session.store, session.worker
@@ -67,7 +70,7 @@ def fetch(
     if not pieces:
         return set()
     tensors = [on_device[piece] for piece in pieces]
-    if failure := _copy(session, target).receive(tensors):
+    if failure := _copy(session, faults, target).receive(tensors):
         session.say(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
         return set()
     size_mb = sum(tensor.nbytes for tensor in tensors) / 1e6
@@ -84,7 +87,7 @@ def _on_device(buffers: Sequence[Buffer]) -> dict[int, torch.Tensor]:
     return {index: buffer.data for index, buffer in enumerate(buffers) if isinstance(buffer, DeviceBuffer)}
 
 
-def _copy(session: Session, target: int) -> DeviceCopy:
+def _copy(session: Session, faults: Faults, target: int) -> DeviceCopy:
     assert session.store is not None
     place = "transfer_target" if target == session.worker else "transfer_source"
     return DeviceCopy(
@@ -93,5 +96,5 @@ def _copy(session: Session, target: int) -> DeviceCopy:
         checksum=chunk_checksum,
         cancelled=session.copying,
         timeout_s=timeout_s(session, "communicator"),
-        on_chunk=lambda: session.faults.at(place),
+        on_chunk=lambda: faults.at(place),
     )

@@ -21,6 +21,7 @@ from keepstep.trainer.distributed.replay_log import Journal
 from keepstep.trainer.parallel import resets
 from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.parallel.wrappers import with_built
+from keepstep.trainer.recovery.spare_check import device_of, held_bytes
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.trainer.runtime.timeouts import timeout_s
@@ -104,7 +105,7 @@ class Promotion:
         if session.announced is None and session.prepare is None:
             exit_if_child_read_rank(session)
             session.page.enter(Phase.PARKED)
-            held = session.spare_check.held_bytes()
+            held = held_bytes(device_of(session))
             session.link.send(WorkerIdle(worker=session.worker, readiness="hot", held_bytes=held))
         generation = session.await_rank(symmetric=False)
         if generation is None:

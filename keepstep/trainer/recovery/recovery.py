@@ -39,10 +39,13 @@ from keepstep.trainer.distributed.barriers import NodeGate
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.reports import Reports
+from keepstep.trainer.migration.source import Lender
 from keepstep.trainer.parallel import resets
 from keepstep.trainer.parallel.wrappers import with_built
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime import timeouts
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.wire import codec
 from keepstep.wire.shared_memory import Phase
@@ -173,7 +176,14 @@ class Recovery:
         receive: Callable[[ReceiveState], Copied],
         serve: Callable[[ServeState], None],
         replicas: ReplicaChecker | None = None,
+        *,
+        progress: Progress,
+        faults: Faults,
+        lender: Lender,
     ) -> None:
+        self._progress = progress
+        self._faults = faults
+        self._lender = lender
         self._replicas = replicas
         self._session = session
         self._receive = receive
@@ -237,9 +247,9 @@ class Recovery:
         started_s = time.monotonic()
         lent = generation.planned and session.worker in generation.donors
         if lent:
-            session.lender.prove()
-        elif session.lender.active:
-            session.lender.end()
+            self._lender.prove()
+        elif self._lender.active:
+            self._lender.end()
         session.groups.settle(poisoned=True)
         if session.fabric is not None:
             session.fabric.cut()
@@ -274,7 +284,7 @@ class Recovery:
         store = session.store
         assert store is not None
         started_s = time.monotonic()
-        session.faults.at("vote")
+        self._faults.at("vote")
         members = generation.members
         store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
         votes, limit_s = [], timeouts.timeout_s(session, "vote")
@@ -287,7 +297,7 @@ class Recovery:
         verdict = session.machine.verdict
         if verdict is None or not session.is_current(generation):
             return
-        session.resumption_due = True
+        self._progress.resumption_due = True
         session.link.send(
             RecoveryPlanned(
                 worker=session.worker,

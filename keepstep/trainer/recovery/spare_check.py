@@ -82,6 +82,13 @@ def _free_bytes(device: torch.device) -> int:
     return 0
 
 
+def device_of(session: Session) -> torch.device:
+    """Return the device that this worker trains on."""
+    if session.device_type == "cuda":
+        return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+    return torch.device("cpu")
+
+
 def held_bytes(device: torch.device) -> int:
     """Memory that this process holds: of its device where that is a GPU, else of the host."""
     if device.type == "cuda":
@@ -117,16 +124,13 @@ class SpareCheck:
             threading.Event().wait(UNFIT_WAIT_S)
             self._session.leave("its check failed", status=EXIT_CHECK_FAILED)
 
-    def held_bytes(self) -> int:
-        """What a hot spare holds."""
-        return held_bytes(self._device())
-
     def again(self) -> None:
         """Asked by the controller, on the listening thread: answered by a thread, whatever the others do."""
-        threading.Thread(target=self._look_and_tell, name="keepstep-check", daemon=True).start()
+        if not self._session.joined:
+            threading.Thread(target=self._look_and_tell, name="keepstep-check", daemon=True).start()
 
     def _look_and_tell(self) -> bool:
-        finding = look(self._device())
+        finding = look(device_of(self._session))
         self._count += 1
         session = self._session
         for fault in self._faults:
@@ -148,8 +152,3 @@ class SpareCheck:
                 seconds=finding.seconds,
             )
         )
-
-    def _device(self) -> torch.device:
-        if self._session.device_type == "cuda":
-            return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
-        return torch.device("cpu")

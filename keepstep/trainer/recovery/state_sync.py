@@ -11,7 +11,7 @@ import dataclasses
 import ssl
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 
@@ -25,6 +25,8 @@ from keepstep.trainer.recovery import device_transfer
 from keepstep.trainer.recovery.manifests import manifest_of
 from keepstep.trainer.recovery.recovery import Copied
 from keepstep.trainer.replicas.checker import ReplicaChecker
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
 from keepstep.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
@@ -33,18 +35,22 @@ from keepstep.transfer.staging import Landing
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 
-if TYPE_CHECKING:
-    from keepstep.trainer.loop.loop import Loop
-    from keepstep.trainer.runtime.session import Session
-
 MAX_SOURCES = 8  # enough for a majority and to fill the target's link
+
+
+class SetPosition(Protocol):
+    """Moves the training loop to the position that a state record names: `Loop.stand_at`."""
+
+    def __call__(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None: ...
 
 
 class StateExchange:
     """Serves and receives state for one session."""
 
-    def __init__(self, session: Session, recorder: Recorder) -> None:
+    def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
         self._session = session
+        self._faults = faults
+        self._stand_at = stand_at
         self._recorder = recorder
         self.replicas = ReplicaChecker(session, recorder)
         self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
@@ -69,7 +75,7 @@ class StateExchange:
                 session.link.welcome.advertise,
                 session.identity.token,
                 tls=tls,
-                on_chunk=session.faults.as_source,
+                on_chunk=self._faults.as_source,
             )
         tensors = session.protected.tensors()
         waits = any(tensor.is_cuda for tensor in tensors.values())
@@ -102,7 +108,7 @@ class StateExchange:
         phase = session.page.phase
         session.page.enter(Phase.WAITING)
         try:
-            device_transfer.serve(session, self._targets, manifest, buffers)
+            device_transfer.serve(session, self._faults, self._targets, manifest, buffers)
         except (ProtectionError, TransferError, TimeoutError) as error:
             session.groups.poison(f"sending state: {error}")
         finally:
@@ -140,7 +146,7 @@ class StateExchange:
             session.say(f"worker {target} did not say that its copy is complete: {error}")
             self.withdraw()  # the caller may now change the state
 
-    def receive(self, action: ReceiveState, loop: Loop) -> Copied:
+    def receive(self, action: ReceiveState) -> Copied:
         """Take the state of the verdict's target. Raises what transfer and store raise."""
         session = self._session
         lineage, store = action.verdict.lineage, session.store
@@ -162,40 +168,43 @@ class StateExchange:
         gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
         nccl = device_transfer.uses_nccl(session)
         waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
-        result = copy_in_place(session, list(addresses.values()), key, manifest, tls, own, gradients, waiting)
+        result = copy_in_place(
+            session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting
+        )
         device_transfer.release_sources(session)
-        bit_exact = self._become(manifest, lineage.digest, loop)
+        bit_exact = self._become(manifest, lineage.digest)
         session.tell(CopyCompleted())
         session.page.step = session.machine.step_count  # its death is one at this step, not at its first
         store.set(f"copied/{session.worker}", b"1")
         return Copied(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
-    def _become(self, manifest: Manifest, lineage: str, loop: Loop) -> bool:
+    def _become(self, manifest: Manifest, lineage: str) -> bool:
         """Values and record: after this the worker is the rank. False without a fitting record."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
-        loop.recorder.forget()
+        self._recorder.forget()
         for name in self.replicas.excluded - session.protected.others.keys():
             shared["values"]["others"].pop(name, None)  # registered on the source only
-        take_values(session, loop.recorder, shared)
+        take_values(session, self._recorder, shared)
         rank = session.rank
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
             session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
-            loop.stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
+            self._stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
-        record = loop.recorder.load(answer.data)
+        record = self._recorder.load(answer.data)
         self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
-        loop.stand_at(manifest.step, record["cursor"], record["closed"], own=True)
+        self._stand_at(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True
 
 
 def copy_in_place(
     session: Session,
+    faults: Faults,
     sources: list[str],
     key: str,
     manifest: Manifest,
@@ -219,7 +228,7 @@ def copy_in_place(
     landing = Landing(tensors[spec.name] for spec in manifest.tensors)
     filled: set[int] = set()
     if device_sources is not None:
-        filled = device_transfer.fetch(session, device_sources, manifest, landing.views)
+        filled = device_transfer.fetch(session, faults, device_sources, manifest, landing.views)
     result = receive(
         sources,
         session.identity.token,
@@ -229,7 +238,7 @@ def copy_in_place(
         timeout_s(session, "copy"),
         session.copying,
         tls=tls,
-        on_chunk=lambda: session.faults.at("transfer_target"),
+        on_chunk=lambda: faults.at("transfer_target"),
         skip=filled,
     )
     landing.land()

@@ -80,8 +80,9 @@ class ReplicaChecker:
             table = encode(self._table(lambda name: zlib.crc32(name.encode()) % rounds == share))
             lineage = session.machine.lineage.digest
             session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
-        while session.diverged:
-            self._keep_per_rank([session.diverged.popleft() for _ in range(len(session.diverged))])
+        pending = self._protected.diverged.pending
+        while pending:
+            self._keep_per_rank([pending.popleft() for _ in range(len(pending))])
         self._recorder.annex = self._annex.at_boundary()
         if self._in_annex and (grown := {name for name in self._in_annex if not self._annex.track(name)}):
             self._in_annex -= grown
@@ -150,7 +151,7 @@ class ReplicaChecker:
         if not self._knows_set:
             self._sets.adopt(store)
             self._join_set()
-            self._session.diverged.extend(self.excluded)
+            self._protected.diverged.pending.extend(self.excluded)
 
     # ---- state that differs by design -----------------------------------------------------------
 
@@ -229,4 +230,4 @@ class ReplicaChecker:
                 f"{list_names(lost)} differs between ranks and could not be restored exactly: {FIX}",
                 once=True,
             )
-        self._session.diverged.extend([*differed, *source["diverged"]])
+        self._protected.diverged.pending.extend([*differed, *source["diverged"]])

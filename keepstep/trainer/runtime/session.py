@@ -3,6 +3,8 @@
 Two threads meet here. The listening thread (link) brings announcements and carries out at once what
 must not wait: cutting the old groups. The user's thread does everything that blocks, when it
 stands at a safe point (`keepstep.trainer.recovery.recovery`). One lock guards the machine.
+
+The session knows none of its users: `keepstep.trainer.api` builds them and subscribes them to their messages.
 """
 
 from __future__ import annotations
@@ -12,18 +14,17 @@ import sys
 import threading
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
 
 from keepstep.core.actions import (
     Announce,
-    CheckSpare,
     Prepare,
     Release,
-    ServeMigration,
     SetProtected,
     StandBy,
 )
-from keepstep.core.events import FailureReported, KeepPerRank
+from keepstep.core.events import FailureReported
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import (
     ApplyUpdate,
@@ -43,34 +44,27 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
-from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.barriers import NodeGate
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.interrupt import EarlyExit
-from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.process_group import ElasticGroup
+from keepstep.trainer.distributed.registry import Groups
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
-from keepstep.trainer.migration.source import Lender
-from keepstep.trainer.parallel.wrappers import with_built
 from keepstep.trainer.rank_state.backup_client import Keeper
-from keepstep.trainer.recovery.spare_check import SpareCheck
-from keepstep.trainer.runtime import devices
 from keepstep.trainer.runtime.agent_client import Identity, Link
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
 from keepstep.trainer.runtime.error_classifier import in_brief
 from keepstep.trainer.runtime.error_origin import caller_location
-from keepstep.trainer.runtime.faults import Faults, read_check_faults
 from keepstep.trainer.runtime.peer_client import Directory
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.shard import shard_identity
 from keepstep.wire.flight_recorder import Ring, ring_path
-from keepstep.wire.messages import DumpStacks, Fenced
+from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Page, Phase
 from keepstep.wire.tls import TlsFiles
 
-if TYPE_CHECKING:
-    from keepstep.trainer.loop.unmanaged import UnmanagedUpdates
-    from keepstep.trainer.runtime.shutdown import Ends
+Message = TypeVar("Message")
 
 STRANDED_TIMEOUT_S = 600.0
 COMPLAINT_REPEAT_S = 5.0
@@ -109,14 +103,12 @@ class Session:
         self.standby: StandBy | None = None
         self.prepare: Prepare | None = None  # a planned move: be built as its rank, and follow its source
         self.plan: Generation | None = None  # announced ahead, and names this spare
-        self.lender = Lender(self)
         self.released = False
         self._past_barriers = False
         self.rehearsing = False
-        self.script_reads_live = False
         self.device_type = "cpu"
-        self.ends: Ends | None = None
-        self.unmanaged: UnmanagedUpdates | None = None
+        self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
+        self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
         self.node_gate: NodeGate | None = None  # where all ranks share this node
@@ -134,7 +126,7 @@ class Session:
             lambda route, own: self.directory.dial(route, "keep", own),
             self.link.send,
         )
-        self.groups = Groups(self.link.welcome.world_size)
+        self.groups: Groups[ElasticGroup] = Groups(self.link.welcome.world_size)
         self.groups.on_failure = self._on_collective_failure
         self.groups.on_stranded = self.strand
         self.groups.on_lost = EarlyExit(self.groups).stand
@@ -146,13 +138,13 @@ class Session:
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
         self.job_protected = True  # as the controller last reported
-        self.faults = Faults.from_environment(self)
-        self.spare_check = SpareCheck(self, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
-        self.diverged: deque[str] = deque()  # names that the controller found to differ between ranks
-        self.resumption_due = False
-        self.rewind_due = False  # the step that the script has left is void: it is served again
-        self.final_step = 0
-        self.closed_gates = 0  # passed after the last step: the loop's end, finish()
+
+    def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
+        """Pass messages of type `kind` to `handler`, on the listening thread. Call before `start`."""
+        self._subscribers[kind] = handler
+
+    def start(self) -> None:
+        """Start receiving messages from the agent."""
         self.link.start()
 
     # ---- what others ask ------------------------------------------------------------------------
@@ -180,11 +172,6 @@ class Session:
     def live(self) -> bool:
         """Whether this process plays a rank: False while it rehearses."""
         return self.joined and not self.rehearsing
-
-    @property
-    def steps_done(self) -> int:
-        """Committed steps of the script: without the gates after its last one."""
-        return self.machine.step_count - self.closed_gates
 
     @property
     def next_lineage(self) -> Lineage:
@@ -345,13 +332,6 @@ class Session:
                 self._hear_ahead(generation) if ahead else self._hear(generation)
             case SetProtected(protected=protected):
                 self.job_protected = protected
-            case KeepPerRank(names=names):
-                self.diverged.extend(names)
-            case DumpStacks():
-                if self.ends is not None:
-                    self.ends.dump_stacks()
-            case ServeMigration(target=target):
-                self.lender.begin(target)
             case Prepare():
                 with self.lock:
                     self.prepare = message
@@ -360,9 +340,6 @@ class Session:
                 with self.lock:
                     self.standby = message
                     self.lock.notify_all()
-            case CheckSpare():
-                if not self.joined:
-                    self.spare_check.again()
             case Release():
                 with self.lock:
                     self.released = True
@@ -370,6 +347,8 @@ class Session:
                     self.lock.notify_all()
             case Fenced(reason=reason):
                 self.leave(reason)
+            case _ if type(message) in self._subscribers:
+                self._subscribers[type(message)](message)
             case _:
                 self.say(f"ignores a message that is not for a worker: {type(message).__name__}")
 
@@ -426,14 +405,6 @@ class Session:
             self.machine.shard = shard
             if self.machine.has_state:
                 self.machine.held_shard = shard
-
-    def end_setup(self) -> None:
-        """The script has built everything: refuse stray collectives."""
-        ddp.hand_over(with_built(self.protected.modules.values()))
-        self.groups.settle(place=Place.OUTSIDE)
-        if warning := devices.other_gpu_warning({**self.protected.parameters(), **self.protected.buffers()}):
-            self.say(f"warning: {warning}")
-            self.protected.mark_inexact(warning)
 
     # ---- ends -----------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, TextIO
+from typing import NoReturn, TextIO
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.errors import REFUSED, ProtectionError, UsageError
@@ -20,12 +20,9 @@ from keepstep.trainer.runtime import error_classifier
 from keepstep.trainer.runtime.error_origin import is_internal
 from keepstep.trainer.runtime.error_origin import script_location as own_line
 from keepstep.trainer.runtime.exit_status import leave_status
-from keepstep.trainer.runtime.session import Released
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.session import Released, Session
 from keepstep.wire.signals import STACKS_SIGNAL
-
-if TYPE_CHECKING:
-    from keepstep.trainer.runtime.session import Session
-
 
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
 INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
@@ -48,17 +45,18 @@ def _trace_crashes() -> None:
         faulthandler.enable(file=STDERR)
 
 
-def decides_on_rubbish(session: Session) -> bool:
+def decides_on_rubbish(session: Session, progress: Progress) -> bool:
     """Whether what the script has computed last is void: an end that it draws from that is none."""
     groups = session.groups
-    return session.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
+    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
 
 
 class Ends:
     """Installed once per session: an exception hook and an exit hook."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, progress: Progress) -> None:
         self._session = session
+        self._progress = progress
         self._failed = False
         self._older_hook = sys.excepthook
         sys.excepthook = self._on_exception
@@ -109,7 +107,7 @@ class Ends:
             session.leave("the rehearsal failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
             session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
-        if session.groups.poisoned or session.rewind_due:
+        if session.groups.poisoned or self._progress.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
@@ -154,7 +152,7 @@ class Ends:
     def _ended_early(self) -> None:
         """The script ends before its loop has: by `sys.exit`, or by its last line. Python tells nobody with which status."""
         session = self._session
-        if decides_on_rubbish(session):
+        if decides_on_rubbish(session, self._progress):
             session.leave("the script ended itself over a step that is void", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
             session.say(NO_LOOP)
@@ -168,13 +166,15 @@ class Ends:
 
     def _on_exit(self) -> None:
         session = self._session
-        if not (self._failed or session.closed_gates or session.released) and session.live:
+        if not (self._failed or self._progress.closed_gates or session.released) and session.live:
             self._ended_early()
-        if not self._failed and session.closed_gates:
-            session.page.finished_step = session.final_step
+        if not self._failed and self._progress.closed_gates:
+            session.page.finished_step = self._progress.final_step
             session.link.send(
                 WorkerFinished(
-                    worker=session.worker, step=session.final_step, generation=session.generation_number
+                    worker=session.worker,
+                    step=self._progress.final_step,
+                    generation=session.generation_number,
                 )
             )
         # gloo's threads must not outlive the interpreter's teardown.

@@ -9,14 +9,14 @@ import sys
 import time
 from pathlib import Path
 
-from keepstep.trainer import torch_compat
+from keepstep.trainer import torch_internals
 
-TRAINER = Path(torch_compat.__file__).parent
+TRAINER = Path(torch_internals.__file__).parent
 
 # Private names of others that the trainer uses: Python's, numpy's, and those of Keepstep's own modules.
 NOT_TORCHS = {
-    *("_DummyThread", "_config", "_exit", "_fields", "_inst", "_reader", "_registry", "_run_exitfuncs"),
-    *("_run_module_as_main", "_bit_generator", "_rand", "_getframe", "_Environ"),
+    *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
+    *("_run_module_as_main", "_getframe", "_Environ"),
     *("_inheriting", "_keepstep", "_reduce"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
@@ -27,19 +27,19 @@ SELDOM = {"_in_backward_optimizers", "_pin_memory_thread", "_pin_memory_thread_d
 
 
 def test_nothing_is_missing_in_the_supported_pytorch_and_looking_costs_little() -> None:
-    torch_compat.missing()
+    torch_internals.missing()
     started_s = time.process_time()
-    assert torch_compat.missing() == []
+    assert torch_internals.missing() == []
     assert time.process_time() - started_s < 0.05
 
 
 def test_every_private_module_that_the_trainer_imports_stands_in_the_list() -> None:
-    listed = " ".join(torch_compat.PIECES)
+    listed = " ".join(torch_internals.PIECES)
     for path in TRAINER.rglob("*.py"):
         for module in re.findall(
             r"^\s*from (torch[\w.]*\._\w+[\w.]*) import", path.read_text(), re.MULTILINE
         ):
-            assert module in listed, f"{path.name} imports {module}: name it in torch_pieces.PIECES"
+            assert module in listed, f"{path.name} imports {module}: name it in torch_internals.PIECES"
 
 
 def is_private(name: object) -> bool:
@@ -82,24 +82,28 @@ def private_names_of_others(module: ast.Module) -> set[str]:
 
 
 def test_every_private_name_of_torch_that_the_trainer_uses_stands_in_a_list() -> None:
-    known = {part for name in (torch_compat.PIECES | torch_compat.OF_OBJECTS) for part in name.split(".")}
+    known = {
+        part for name in (torch_internals.PIECES | torch_internals.OF_OBJECTS) for part in name.split(".")
+    }
     used = {
-        path.name: private_names_of_others(ast.parse(path.read_text())) - NOT_TORCHS - SELDOM
+        str(path.relative_to(TRAINER)): private_names_of_others(ast.parse(path.read_text()))
+        - NOT_TORCHS
+        - SELDOM
         for path in TRAINER.rglob("*.py")
         # The first tries them out; the second is tied to past releases, which no longer change.
-        if path.name not in ("torch_pieces.py", "legacy_fsdp.py")
+        if path.name not in ("torch_compat.py", "legacy_fsdp.py")
     }
-    assert "_get_backend" in used["buckets.py"] and "_send_idx" in used["data.py"]
+    assert "_get_backend" in used["distributed/ddp.py"] and "_send_idx" in used["data/map_style.py"]
     unlisted = {name: sorted(found - known) for name, found in used.items() if found - known}
-    assert not unlisted, f"name them in torch_pieces.PIECES, or in OF_OBJECTS and try them out: {unlisted}"
+    assert not unlisted, f"name them in torch_internals.PIECES, or in OF_OBJECTS and try them out: {unlisted}"
 
 
 def test_a_missing_piece_and_a_changed_signature_are_both_found() -> None:
     code = """
 import sys
 import torch, torch.distributed.fsdp, torch.distributed.tensor
-from keepstep.trainer import torch_pieces
-torch_pieces.missing()
+from keepstep.trainer import torch_compat, torch_internals
+torch_internals.missing()
 
 iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
 begin = iterator.__init__
@@ -107,14 +111,14 @@ def with_another_name(self, loader):
     begin(self, loader)
     self._batches_ahead = self.__dict__.pop("_prefetch_factor")
 iterator.__init__ = with_another_name
-for piece in torch_pieces.try_out():
+for piece in torch_compat.try_out():
     print(piece.name, piece.detail, file=sys.stderr)
 del torch.nn.parallel.DistributedDataParallel._update_process_group
 torch.distributed.Backend.register_backend = classmethod(lambda cls, name, func: None)
-found = torch_pieces.missing()
+found = torch_internals.missing()
 for piece in found:
     print(piece.name, piece.detail)
-print(torch_pieces.explain(found))
+print(torch_internals.explain(found))
 """
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True

@@ -28,7 +28,7 @@ def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
 def test_a_script_that_leaves_gpus_unused_is_told_how_to_use_them(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     session: Any = SimpleNamespace(device_type="cpu", say=said.append)
-    run = Run(session, None, None)
+    run = Run(Mock(session=session))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert run.device.type == "cpu" and not said
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)

@@ -12,6 +12,7 @@ import torch
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.cuda.timing import DeviceWaits
 from keepstep.trainer.loop.loop import Loop
+from keepstep.trainer.runtime.progress import Progress
 from tests.unit.trainer.fake_gpu import Event, Gpu
 
 STEP_S = 0.100  # what the slowest rank makes everybody take
@@ -155,10 +156,20 @@ def test_the_loop_of_a_rank_on_a_gpu_counts_steps_by_that_clock(monkeypatch: pyt
     rank = Rank()
     for name in ("Event", "current_stream", "is_current_stream_capturing"):
         monkeypatch.setattr(torch.cuda, name, getattr(rank.gpu, name))
-    session = MagicMock(device_type="cuda", generation_number=0, resumption_due=False)
+    session = MagicMock(device_type="cuda", generation_number=0)
     session.machine.step_count = 10
-    loop = Loop(session, Mock(), cursor=None, until=None, become_rank=Mock(), take_over=Mock())
-    loop.gate._hook.remove()
+    loop = Loop(
+        session,
+        Mock(),
+        progress=Progress(),
+        faults=Mock(),
+        lender=Mock(),
+        cursor=None,
+        until=None,
+        become_rank=Mock(),
+        take_over=Mock(),
+    )
+    loop.gate.hook.handle.remove()
     for _ in range(4):
         rank.gpu.compute(0.030)
         loop._commit()

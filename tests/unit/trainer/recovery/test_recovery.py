@@ -27,6 +27,7 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import UsageError
 from keepstep.trainer.distributed.store import StoreCut
 from keepstep.trainer.recovery import recovery
+from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 
 OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
@@ -124,5 +125,5 @@ def test_a_generation_between_a_copys_end_and_the_word_of_it_is_entered(
 
     monkeypatch.setattr(recovery.Recovery, "_connect", connect)
     with pytest.raises(UsageError):
-        recovery.Recovery(session, receive, Mock()).run()
+        recovery.Recovery(session, receive, Mock(), progress=Progress(), faults=Mock(), lender=Mock()).run()
     assert entered == [NEWER]

@@ -1,0 +1,24 @@
+"""The script's position in its training loop."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class Progress:
+    """Loop state that `Run`, recovery and the exit hooks also use. Only the training thread changes it.
+
+    Attributes:
+        resumption_due: The next commit ends an incident and must be reported to the controller.
+        rewind_due: The step that the script has just left is invalid and will be retried.
+        final_step: The number of committed steps when the loop ended.
+        closed_gates: Commit barriers passed after the last step: one ends the loop, and one each `run.finish()`.
+        script_reads_live: The script has read `run.live`, so it presumably guards its side effects in a warm-up.
+    """
+
+    resumption_due: bool = False
+    rewind_due: bool = False
+    final_step: int = 0
+    closed_gates: int = 0
+    script_reads_live: bool = False
