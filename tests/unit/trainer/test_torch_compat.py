@@ -16,7 +16,7 @@ TRAINER = Path(torch_internals.__file__).parent
 # Private names of others that the trainer uses: Python's, numpy's, and those of Keepstep's own modules.
 NOT_TORCHS = {
     *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
-    *("_run_module_as_main", "_getframe", "_Environ"),
+    *("_run_module_as_main", "_rand", "_getframe", "_Environ"),
     *("_inheriting", "_keepstep", "_reduce"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import Generation
 from keepstep.trainer.distributed.gloo import GlooFabric, fold, unfold
 from keepstep.trainer.distributed.process_group import ElasticGroup
@@ -19,8 +20,8 @@ from keepstep.trainer.distributed.registry import Groups, Place
 from keepstep.trainer.recovery import recovery
 from tests.unit.trainer.store_server import StoreOfAnAgent
 
-# Write where I am, read where all are; the same once more by gloo.
-REQUESTS_OF_A_RANK = 4
+# Write where I am, read where all are; the same once more by gloo. One more looks up the measured workload.
+REQUESTS_OF_A_RANK = 5
 
 
 @pytest.fixture
@@ -51,7 +52,8 @@ class Ranks:
                     fabric=fabric,
                     node_gate=None,
                     identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
-                    page=SimpleNamespace(generation=number),
+                    page=SimpleNamespace(generation=number, workload=Workload()),
+                    link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
                 )
             )
 
