@@ -1,4 +1,4 @@
-# The few commands of this project. `make` alone lists them.
+# Development commands. Run `make` to list them.
 PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin
@@ -11,27 +11,28 @@ CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control peers replica_check cuda_path
 
-# Debian and Ubuntu keep a part of Python's own venv in a package. Whoever may install it is not asked to.
+# Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
 VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 	  DEBIAN_FRONTEND=noninteractive $(AS_ROOT) apt-get install -y -qq --no-install-recommends $(notdir $(PYTHON))-venv && \
 	  $(PYTHON) -m venv $(VENV); }
 
-# Set in many containers; hundreds of processes would each compile all of Keepstep.
+# Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda demo test retest test-wheel test-cuda test-torch check format soak fuzz bench clean
+.PHONY: help venv venv-cuda demo test retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
 
 help:
-	@echo "make venv    the environment in $(VENV), from pinned versions"
+	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
-	@echo "make test    the whole suite"
+	@echo "make test    run the test suite"
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
 	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
+	@echo "make docs    update the generated reference and build the manual in build/site"
 	@echo "make soak    $(SOAK_KILLS) random kills (SOAK_KILLS=n)"
-	@echo "make fuzz    $(FUZZ_INPUTS) damaged or invented messages for the decoder (FUZZ_INPUTS=n)"
+	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; figures as JSON under build/"
 
 venv: $(STAMP)
@@ -39,7 +40,7 @@ venv: $(STAMP)
 $(STAMP): constraints.txt pyproject.toml
 	@if [ ! -x $(RUN)/python ]; then \
 	  $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	    echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Name another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }; \
+	    echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }; \
 	  $(PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
 	    echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }; \
 	fi
@@ -79,6 +80,12 @@ check: venv
 	$(RUN)/mypy
 	$(RUN)/lint-imports --no-cache
 	$(RUN)/python -m pytest -q tests/test_architecture.py
+	$(RUN)/python docs/generate.py --check
+	$(RUN)/mkdocs build --strict
+
+docs: venv
+	$(RUN)/python docs/generate.py
+	$(RUN)/mkdocs build --strict
 
 format: venv
 	$(RUN)/ruff check --fix .

@@ -1,182 +1,166 @@
-"""Writes the README's table of figures from the JSON files of the benchmarks, and from nothing else.
+"""Write the tables of docs/benchmarks/results.md and the README's headline figures from benchmark JSON.
 
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
-The rows of a benchmark without a file there stay as they are.
+The figures of a benchmark that has no file in the folder are left unchanged.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-README = Path(__file__).resolve().parent.parent / "README.md"
-BEGIN, END = "<!-- figures:begin -->", "<!-- figures:end -->"
+ROOT = Path(__file__).resolve().parent.parent
+README, RESULTS = ROOT / "README.md", ROOT / "docs" / "benchmarks" / "results.md"
 
+# For each benchmark: label -> format string over the benchmark's figures.
+TABLES = {
+    "recovery": {
+        "SIGKILL mid-step; DDP, 3 ranks, hot spare (median)": "{ddp3_hot_kill_s:.2f} s",
+        "SIGKILL mid-step; DDP, 3 ranks, warm spare (median)": "{ddp3_warm_kill_s:.2f} s",
+        "SIGKILL mid-step; HSDP 2×2, hot spare (median)": "{hsdp4_hot_kill_s:.2f} s",
+        "SIGSTOP; DDP, 3 ranks, hot spare (median)": "{ddp3_stop_s:.2f} s",
+        "Node killed, with its agent and both workers (median, maximum)": "{node_loss_s:.2f} s, {node_loss_max_s:.2f} s",
+        "Node partitioned in both directions (median, maximum)": "{node_cut_s:.2f} s, {node_cut_max_s:.2f} s",
+        "Node's outgoing packets dropped (median, maximum)": "{node_cut_from_s:.2f} s, {node_cut_from_max_s:.2f} s",
+        "Node's incoming packets dropped (median, maximum)": "{node_cut_to_s:.2f} s, {node_cut_to_max_s:.2f} s",
+        "Workers killed or stopped": "{kills:.0f}",
+        "Nodes killed or partitioned": "{nodes_lost:.0f}",
+        "Committed steps lost, in total": "{committed_steps_lost:.0f}",
+        "Steps retried per failure, at most": "{recomputed_max:.0f}",
+        "Jobs bit-identical to their baseline": "{identical_runs:.0f} of {runs:.0f}",
+    },
+    "overhead": {
+        "Step time relative to plain DDP, 0.8M parameters": "{ratio_0p8m:.3f}",
+        "Step time relative to plain DDP, 16M parameters": "{ratio_16m:.3f}",
+    },
+    "acknowledgement": {
+        "Time added per step by the backup acknowledgement (median)": "{gate_ack_ms:.2f} ms",
+        "Step time of that job (median)": "{step_ms:.1f} ms",
+    },
+    "ring": {"Time added per collective by the flight recorder": "{call_us:.1f} µs"},
+    "transfer": {
+        "Throughput for 1 GB, relative to plain TCP": "{fraction_of_tcp:.0%}",
+        "Extra memory, relative to the state": "{extra_memory_fraction:.1%}",
+    },
+    "migration": {
+        "Stall (median, maximum)": "{stall_s:.2f} s, {stall_max_s:.2f} s",
+        "Step time (median)": "{median_step_s:.2f} s",
+        "Migrations": "{migrations:.0f}",
+        "Bytes pre-copied (median)": "{background_bytes:,.0f}",
+        "Bytes sent at the switch (median)": "{boundary_bytes:,.0f}",
+        "Hot spare as target: time until ready (median)": "{ready_s:.2f} s",
+        "Hot spare as target: training speed meanwhile": "{preparation_speed:.0%}",
+        "New worker as target: time until ready (median)": "{ready_started_s:.2f} s",
+        "New worker as target: training speed meanwhile": "{preparation_speed_started:.0%}",
+        "New worker as target, 1 rank and a free core: training speed meanwhile": "{preparation_speed_free:.0%}",
+        "100 MB of state, 2 ranks: stall, step time (medians)": "{stall_100mb_s:.2f} s, {median_step_100mb_s:.2f} s",
+        "1 GB of state, 2 ranks: stall, step time": "{stall_1gb_s:.2f} s, {median_step_1gb_s:.2f} s",
+        "1 GB of state: bytes pre-copied": "{background_1gb_bytes:,.0f}",
+        "1 GB of state: bytes sent at the switch": "{boundary_1gb_bytes:,.0f}",
+        "Steps retried, in total": "{recomputed_steps:.0f}",
+        "Jobs bit-identical to their baseline": "{identical_runs:.0f}",
+    },
+    "borrowed": {
+        "From node loss; hot spare, no backfill job": "{hot_s:.2f} s",
+        "From node loss; hot spare next to a backfill job": "{hot_borrowed_s:.2f} s",
+        "From node loss; new worker after a backfill job": "{started_borrowed_s:.2f} s",
+        "From eviction; hot spare": "{evicted_hot_borrowed_s:.2f} s",
+        "From eviction; new worker": "{evicted_started_borrowed_s:.2f} s",
+    },
+    "control": {
+        "From a failure report until the decision is received (p99)": "{decision_p99_s:.2f} s",
+        "From a failure report until all agents have the decision (p99)": "{everywhere_p99_s:.2f} s",
+        "Controller CPU, with an incident every four seconds": "{cpu_share:.2f} cores",
+        "Controller CPU, without failures": "{calm_cpu_share:.2f} cores",
+        "Controller memory": "{memory_mb:.0f} MB",
+        "One decision at 16,384 ranks": "{core_decision_s:.4f} s",
+        "Slowest decision at 16,384 ranks": "{core_decision_max_s:.4f} s",
+        "Simulating a month of 16,384 ranks at published failure rates": "{month_wall_s:.0f} s",
+        "Memory for that simulation": "{month_memory_gb:.2f} GB",
+    },
+}
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """One figure: where it comes from, what it says, how it is written."""
-
-    benchmark: str
-    figure: str
-    text: str
-    form: str = "{:.2f} s"
-
-
-ROWS = (
-    Row(
+# The README's rows: benchmark, label, format string.
+HEADLINES = (
+    (
         "recovery",
-        "ddp3_hot_kill_s",
-        "SIGKILL in mid-step to the next new step, DDP, 3 ranks, hot spare, median",
+        "Worker killed, until the next new step (DDP, 3 ranks, hot spare, median)",
+        "{ddp3_hot_kill_s:.2f} s",
     ),
-    Row("recovery", "hsdp4_hot_kill_s", "the same, HSDP 2×2, 4 ranks"),
-    Row("recovery", "ddp3_warm_kill_s", "the same, DDP, warm spare"),
-    Row("recovery", "ddp3_stop_s", "SIGSTOP to the next new step, DDP, 3 ranks, hot spare, median"),
-    Row(
+    (
         "recovery",
-        "node_loss_s",
-        "a node lost (agent and both workers killed at once) to the next new step of its ranks, HSDP 2×2 over two "
-        "nodes, hot spares on a third, median",
+        "Node killed, until the next new step (HSDP 2×2, hot spares, median)",
+        "{node_loss_s:.2f} s",
     ),
-    Row("recovery", "node_loss_max_s", "the longest of these losses"),
-    Row("recovery", "node_cut_s", "the same, its network cut both ways and nobody told"),
-    Row("recovery", "node_cut_max_s", "the longest when cut both ways"),
-    Row(
-        "recovery", "node_cut_from_s", "the same, only what it sends is lost, and it hears the others, median"
+    (
+        "recovery",
+        "Committed steps lost",
+        "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
     ),
-    Row("recovery", "node_cut_from_max_s", "the longest when it is not heard"),
-    Row(
-        "recovery", "node_cut_to_s", "the same, only what it is sent is lost, and the others hear it, median"
-    ),
-    Row("recovery", "node_cut_to_max_s", "the longest when it hears nothing"),
-    Row("recovery", "kills", "workers killed or stopped", "{:.0f}"),
-    Row("recovery", "nodes_lost", "nodes killed or cut off", "{:.0f}"),
-    Row("recovery", "committed_steps_lost", "committed steps lost, all together", "{:.0f}"),
-    Row("recovery", "recomputed_max", "steps computed again by one failure, at most", "{:.0f}"),
-    Row(
-        "overhead", "ratio_0p8m", "step time ÷ plain DDP, nothing failing, 0.8M parameters, 2 ranks", "{:.3f}"
-    ),
-    Row("overhead", "ratio_16m", "the same, 16M parameters", "{:.3f}"),
-    Row(
-        "acknowledgement",
-        "gate_ack_ms",
-        "added to a step with two nodes or more: another node's word that it keeps the record, loopback, median",
-        "{:.2f} ms",
-    ),
-    Row("acknowledgement", "step_ms", "the median step of the job with that word", "{:.1f} ms"),
-    Row(
-        "ring",
-        "call_us",
-        "added to a collective: its entry in the ring that evidence is read from",
-        "{:.1f} µs",
-    ),
-    Row("transfer", "fraction_of_tcp", "1 GB of state to a replacement ÷ bare TCP", "{:.0%}"),
-    Row("transfer", "extra_memory_fraction", "memory for it beyond the state", "{:.1%}"),
-    Row(
-        "migration",
-        "stall_s",
-        "a rank moved live: longest step beyond the median step, 5M parameters, 4 ranks, median",
-    ),
-    Row("migration", "stall_max_s", "the same, of all moves the longest"),
-    Row("migration", "median_step_s", "the median step of that job"),
-    Row("migration", "migrations", "moves of that job", "{:.0f}"),
-    Row("migration", "boundary_bytes", "bytes that cross at the boundary there, median", "{:,.0f}"),
-    Row("migration", "background_bytes", "bytes copied while training goes on, median", "{:,.0f}"),
-    Row(
-        "migration", "preparation_speed", "training speed while a target is prepared ÷ undisturbed", "{:.0%}"
-    ),
-    Row("migration", "ready_s", "from the request until that target, a hot spare, is ready, median"),
-    Row("migration", "ready_started_s", "the same, a worker that is started for it"),
-    Row("migration", "preparation_speed_started", "training speed while that one is prepared", "{:.0%}"),
-    Row(
-        "migration",
-        "preparation_speed_free",
-        "the same with a core free for it: 1 rank on 2 cores",
-        "{:.0%}",
-    ),
-    Row("migration", "stall_100mb_s", "the stall of a move with 100 MB of state, 2 ranks, median"),
-    Row("migration", "median_step_100mb_s", "the median step with 100 MB"),
-    Row("migration", "stall_1gb_s", "the stall of a move with 1 GB of state, 2 ranks"),
-    Row("migration", "median_step_1gb_s", "the median step with 1 GB"),
-    Row("migration", "background_1gb_bytes", "bytes copied while that one trains", "{:,.0f}"),
-    Row("migration", "boundary_1gb_bytes", "bytes that cross at its boundary", "{:,.0f}"),
-    Row("migration", "recomputed_steps", "steps computed again by all migrations together", "{:.0f}"),
-    Row("migration", "identical_runs", "jobs with moves equal to the undisturbed one, bit for bit", "{:.0f}"),
-    Row("borrowed", "hot_s", "loss of a node to the next new step, hot spare, 2 ranks, median"),
-    Row("borrowed", "hot_borrowed_s", "the same, the spare shares its slot with a fill job"),
-    Row("borrowed", "started_borrowed_s", "the same, a fill job leaves a slot and a worker is started there"),
-    Row(
-        "borrowed",
-        "evicted_hot_borrowed_s",
-        "eviction of a fill job to the next new step on its slot, hot spare there",
-    ),
-    Row("borrowed", "evicted_started_borrowed_s", "the same, a worker is started there"),
-    Row(
+    ("migration", "Stall of a live migration (5M parameters, 4 ranks, median)", "{stall_s:.2f} s"),
+    ("overhead", "Step time relative to plain DDP (16M parameters, 2 ranks)", "{ratio_16m:.3f}"),
+    (
         "peers",
-        "finish_ratio_keepstep",
-        "a job with three faults ÷ the same job undisturbed, Keepstep",
-        "{:.2f}",
+        "Run time with three faults, relative to none (best configuration of each, one run)",
+        "Keepstep {finish_ratio_keepstep:.2f}, torchft {finish_ratio_torchft:.2f}, torchrun {finish_ratio_torchrun:.2f}",
     ),
-    Row("peers", "finish_ratio_torchrun", "the same, torchrun and checkpoints", "{:.2f}"),
-    Row("peers", "finish_ratio_torchft", "the same, torchft", "{:.2f}"),
-    Row("control", "decision_p99_s", "loss of a worker reported to decision heard, 2,000 agents, 99 of 100"),
-    Row("control", "everywhere_p99_s", "the same, until the last of all agents has heard it"),
-    Row("control", "cpu_share", "the controller's share of a core, an incident every four seconds", "{:.2f}"),
-    Row("control", "calm_cpu_share", "the same while nothing fails", "{:.2f}"),
-    Row("control", "memory_mb", "its memory", "{:.0f} MB"),
-    Row("control", "core_decision_s", "the core alone: one decision at 16,384 ranks", "{:.4f} s"),
-    Row("control", "core_decision_max_s", "the same, the slowest of all", "{:.4f} s"),
-    Row("control", "month_wall_s", "a simulated month of 16,384 ranks, published failure rates", "{:.0f} s"),
-    Row("control", "month_memory_gb", "memory for it", "{:.2f} GB"),
 )
+HEADER = ("| Measurement | Result |", "|---|---|")
 
 
-EQUAL = "harmed jobs equal to the undisturbed one, bit for bit"
+def row(label: str, template: str, result: dict[str, Any]) -> str:
+    """Format one row. A figure that the run lacks is marked, so that no stale value remains."""
+    figures = {name: value for name, value in result["figures"].items() if value is not None}
+    try:
+        return f"| {label} | {template.format_map(figures)} |"
+    except KeyError:
+        return f"| {label} | not measured |"
 
 
-def table(results: dict[str, dict[str, Any]], older: str = "") -> str:
-    """The rows that were measured, and on what. `older`: the table that this one replaces."""
-    lines = ["| figure | measured | command |", "|---|---|---|"]
-    known = {line.split(" | ")[0].removeprefix("| "): line for line in older.splitlines() if " | " in line}
-    for row in ROWS:
-        value = results.get(row.benchmark, {}).get("figures", {}).get(row.figure)
-        if row.benchmark not in results and row.text in known:
-            lines.append(known[row.text])
-        elif value is not None:
-            command = f"`python benchmarks/{row.benchmark}.py`"
-            lines.append(f"| {row.text} | {row.form.format(value)} | {command} |")
-    recovery = results.get("recovery", {}).get("figures", {})
-    if "identical_runs" in recovery:
-        equal = f"{recovery['identical_runs']:.0f} of {recovery['runs']:.0f}"
-        lines.append(f"| {EQUAL} | {equal} | `python benchmarks/recovery.py` |")
-    elif "recovery" not in results and EQUAL in known:
-        lines.append(known[EQUAL])
-    machine = next(iter(results.values()))["versions"]
-    lines.append("")
-    lines.append(
-        f"{machine['cores']} cores, CPU and gloo, torch {machine['torch']}, Python {machine['python']}; "
-        "every rank, spare, agent and controller shares them."
+def table(benchmark: str, result: dict[str, Any]) -> str:
+    """Return a benchmark's table, followed by its command and machine."""
+    rows = [row(label, template, result) for label, template in TABLES[benchmark].items()]
+    machine = result["versions"]
+    source = (
+        f"`python benchmarks/{benchmark}.py` on {machine['cores']} CPU cores with gloo, "
+        f"torch {machine['torch']}, Python {machine['python']}."
     )
-    return "\n".join(lines)
+    return "\n".join([*HEADER, *rows, "", source])
+
+
+def replace_block(text: str, name: str, content: str) -> str:
+    """Replace the text between the markers `name`. Raises ValueError if they are missing."""
+    begin, end = f"<!-- {name}:begin -->", f"<!-- {name}:end -->"
+    return f"{text[: text.index(begin)]}{begin}\n\n{content}\n\n{text[text.index(end) :]}"
+
+
+def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
+    for benchmark in results.keys() & TABLES.keys():
+        text = replace_block(text, benchmark, table(benchmark, results[benchmark]))
+    return text
+
+
+def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
+    rows = []
+    for benchmark, label, template in HEADLINES:
+        if benchmark in results:
+            rows.append(row(label, template, results[benchmark]))
+        else:
+            rows += [line for line in text.splitlines() if line.startswith(f"| {label} |")]
+    return replace_block(text, "figures", "\n".join([*HEADER, *rows]))
 
 
 def main(folder: Path) -> None:
-    names = sorted({row.benchmark for row in ROWS})
-    results = {
-        name: json.loads((folder / f"{name}.json").read_text())
-        for name in names
-        if (folder / f"{name}.json").exists()
-    }
+    names = sorted({*TABLES, *(benchmark for benchmark, _, _ in HEADLINES)})
+    paths = [folder / f"{name}.json" for name in names]
+    results = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
     if not results:
-        raise SystemExit(f"no JSON of {', '.join(names)} in {folder}: run make bench first")
-    text = README.read_text()
-    head, _, rest = text.partition(BEGIN)
-    older, _, tail = rest.partition(END)
-    README.write_text(f"{head}{BEGIN}\n{table(results, older)}\n{END}{tail}")
+        raise SystemExit(f"{folder} has no JSON file for {', '.join(names)}: run make bench first")
+    for page, update in ((RESULTS, update_results), (README, update_readme)):
+        page.write_text(update(page.read_text(encoding="utf-8"), results), encoding="utf-8")
 
 
 if __name__ == "__main__":

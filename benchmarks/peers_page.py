@@ -1,4 +1,4 @@
-"""Writes docs/comparison.md and its chart from what peers.py measured, and from nothing else."""
+"""Write docs/benchmarks/comparison.md and its chart from the results of peers.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from budgets import FASTER, FINISH_RATIO
 from peers_figures import WHOLE, Result, best, data_share, figures, identical, percentile, to_plain
 from peers_runs import RANKS, TIMEOUT_S
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
+DOCS = Path(__file__).resolve().parent.parent / "docs" / "benchmarks"
 PAGE, CHART = DOCS / "comparison.md", DOCS / "comparison.png"
 HEADINGS = (
     "system",
@@ -30,41 +30,46 @@ HEADINGS = (
     "others",
 )
 
-EXPLAINED = f"""\
-- **finish**: from the first step's begin to the last one's end, start-up not counted. **goodput**: the share of that time that
-  steps which counted would have taken at the system's own pace before the first fault.
-- **recovery**: from the signal to the end of the next step that nobody had finished before, its update applied.
-- **recomputed**: finished steps that were done again. **step ÷ plain**: the median step before the first fault.
-- **identical**: every loss of every step and rank equals the undisturbed run's, bit for bit (a rank that is killed
-  between its update and its line in the log takes that one line along).
-- **memory**: peak of all processes together, shared pages counted once. **lines**: new or different beside `benchmarks/peers_plain.py`.
-- **others**: the share of the cores that other programs had during the run. Above some percent the row's times are too long.
-
-Everybody has the best settings that we found. Data come by step number, so no peer needs a sampler's state. Faults fall half
-an interval after a checkpoint on average, for both intervals.
-
-- **torchrun** looks for dead workers every 0.1 s, and its collectives give up after {TIMEOUT_S:.0f} s, which is what ends a hang
-  (PyTorch's default is 30 minutes). Before a restart it then waits 30 s for a stopped process, which no option changes:
-  most of its time to finish here is that one fault.
-- **torchft** gives up after 1 s, since two survivors may wait for each other when the third died in mid-message. Its heartbeat
-  timeout is 1 s (default 5 s), and a dead replica is started again at once; nothing in it replaces a stopped one. Its spare
-  computes along: here it takes its share of the cores, on a device of its own it would not.
-- **NVRx** gives up after 2 s for the same reason, looks every 0.1 s, has a reserve rank for each fault, and a store outside of the
-  ranks, since rank 0's death would take its own along. It ends a stopped rank after 7 s without progress (default 90 s).
-- **Keepstep** runs with `--preload torch` and its defaults.
+COLUMNS = """\
+| Column | Meaning |
+|---|---|
+| finish | Time from the start of the first step to the end of the last, without startup |
+| ÷ plain | Ratio to the plain runs just before and after, which cancels drift in the machine's speed |
+| goodput | Share of that time that the useful steps would take at the system's own pace before the first fault |
+| recovery | Time from the signal to the end of the next step that no rank had finished before |
+| recomputed | Finished steps that were repeated |
+| step | Median step time before the first fault |
+| identical | Whether every logged loss on every rank equals the baseline's, bit for bit. A killed rank may not log its last one. |
+| memory | Peak of all processes together, with shared pages counted once |
+| lines | Lines added or changed, compared with `benchmarks/peers_plain.py` |
+| others | CPU share used by unrelated programs. Above a few percent, the row's times are inflated. |
 """
 
-ELSEWHERE = """\
-- **A checkpoint survives the loss of every machine at once.** Keepstep needs one live copy of each shard; keep saving, only more rarely.
-- **torchrun** needs no spare and nothing beyond PyTorch. A spare of Keepstep is a device that does not train.
-- **torchft** goes on with fewer replicas while none is there to take over; Keepstep waits for a worker. It also has
-  DiLoCo and LocalSGD for slow links between sites, which Keepstep has not.
-- **NVRx** restarts within the process and is made for large NCCL jobs; here it runs on gloo, which it does not aim at.
+SETTINGS = f"""\
+Each system uses the best settings that we found. Batches are selected by step number, so no system needs sampler state. On
+average, faults occur halfway between two checkpoints, for both intervals.
+
+- **torchrun** polls for dead workers every 0.1 s. Its collectives time out after {TIMEOUT_S:.0f} s (default 30 minutes), which ends a
+  hang. It then waits a fixed 30 s for a stopped process, so that one fault accounts for most of its time.
+- **torchft** times out after 1 s, because two survivors can wait for each other when the third dies mid-message. Its heartbeat
+  timeout is 1 s (default 5 s). A dead replica is restarted at once, and a stopped one is not replaced. Its spare trains too and
+  takes a share of the cores, which it would not on its own device.
+- **NVRx** times out after 2 s for the same reason and polls every 0.1 s. It has one reserve rank per fault and an external store,
+  which survives rank 0. It kills a stopped rank after 7 s without progress (default 90 s).
+- **Keepstep** uses its defaults, except for `--preload torch`.
+"""
+
+DESIGN_ADVANTAGES = """\
+- **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them.
+- **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.
+- **torchft** continues with fewer replicas when no replacement is available, while Keepstep waits. It also offers DiLoCo and
+  LocalSGD for slow links between sites.
+- **NVRx** restarts within the process and is designed for large NCCL jobs. Here it runs on gloo, which it does not target.
 """
 
 
 def rows(results: Sequence[Result]) -> list[tuple[Any, ...]]:
-    """The table's rows; ratios are empty without the plain run."""
+    """Return the table's rows. Ratios are empty without the plain run."""
     plain = next((one for one in results if one.name == "plain" and not one.failure), None)
     return [row(one, plain) for one in results]
 
@@ -95,17 +100,17 @@ def row(one: Result, plain: Result | None) -> tuple[Any, ...]:
 
 
 def notes_on(one: Result, plain: Result) -> list[str]:
-    """What happened to it, as sentences."""
+    """Return remarks on a run that the table does not show."""
     notes = [f"{one.failure}."] if one.failure else []
     if one.losses and (share := data_share(one, plain)) < WHOLE:
-        notes.append(f"trained on {share:.0%} of the data, since its steps went on with fewer ranks.")
+        notes.append(f"trained on {share:.0%} of the data, because it continued with fewer ranks.")
     if one.other_runs:
-        notes.append(f"other runs of it came to: {'; '.join(one.other_runs)}.")
+        notes.append(f"other runs took {'; '.join(one.other_runs)}.")
     return notes
 
 
 def better_than_ours(results: Sequence[Result], plain: Result) -> list[str]:
-    """Where a peer's figure, as the table has it, beats every configuration of Keepstep."""
+    """List the figures in which another system beats every Keepstep configuration after rounding."""
     ours = [one for one in results if one.name.startswith("keepstep") and not one.failure]
     peers = [
         one for one in results if one.name.split("-")[0] not in ("keepstep", "plain") and not one.failure
@@ -113,10 +118,10 @@ def better_than_ours(results: Sequence[Result], plain: Result) -> list[str]:
     # fmt: off
     kinds: tuple[tuple[str, str, Callable[[Iterable[float]], float], Callable[[Result], float]], ...] = (
         ("finishes sooner", "{:.2f} × the plain run", min, lambda one: to_plain(one, plain, "finish_s")),
-        ("has the higher goodput (each at its own pace)", "{:.0%}", max, lambda one: one.goodput(steps_of(one))),
+        ("has higher goodput", "{:.0%}", max, lambda one: one.goodput(steps_of(one))),
         ("recovers sooner", "{:.2f} s", min, lambda one: median(one.recoveries_s)),
-        ("recovers sooner when it takes long (p95)", "{:.2f} s", min, p95),
-        ("has the shorter step while nothing fails", "{:.2f} × the plain run", min, lambda one: to_plain(one, plain, "step_s")),
+        ("recovers sooner at p95", "{:.2f} s", min, p95),
+        ("has shorter steps without failures", "{:.2f} × the plain run", min, lambda one: to_plain(one, plain, "step_s")),
         ("trains on more tokens per second", "{:.2f} × the plain run", max, lambda one: to_plain(one, plain, "tokens_per_s")),
         ("needs less memory", "{:.0f} MB", min, lambda one: one.peak_bytes / 1e6),
         ("needs fewer changed lines", "{:.0f}", min, lambda one: one.lines),
@@ -126,48 +131,56 @@ def better_than_ours(results: Sequence[Result], plain: Result) -> list[str]:
     for what, form, better, value in kinds:
         our_best = better(map(value, ours))
         for peer in peers:
-            theirs, said, ours_said = value(peer), form.format(value(peer)), form.format(our_best)
-            if better((theirs, our_best)) == our_best or said == ours_said:
+            theirs, text, our_text = value(peer), form.format(value(peer)), form.format(our_best)
+            if better((theirs, our_best)) == our_best or text == our_text:
                 continue
             share = data_share(peer, plain)
             part = f", with {share:.0%} of the data" if share < WHOLE else ""
-            found.append(f"- {peer.title} {what}: {said}{part}; Keepstep at best {ours_said}.")
+            found.append(f"- {peer.title} {what}: {text}{part}; Keepstep at best {our_text}.")
     return found
 
 
 def targets(done: Mapping[str, Result]) -> list[str]:
-    """What this comparison is to show, and whether it did; `done` is `enough`."""
+    """List each target and whether it was met. Requires `enough(done)`."""
     found = figures(done)
     ratio, ours_s = found["finish_ratio_keepstep"], found["keepstep_s"]
     lines = [
-        f"- {verdict(ratio <= FINISH_RATIO)} Keepstep finishes within {FINISH_RATIO:.2f} × the undisturbed plain run: {ratio:.3f} ×."
+        f"- {status(ratio <= FINISH_RATIO)} Keepstep finishes within {FINISH_RATIO:.2f} × the plain run: {ratio:.3f} ×."
     ]
     for system, factor in FASTER.items():
         if f"{system}_s" in found:
             theirs, theirs_s = found[f"finish_ratio_{system}"], found[f"{system}_s"]
             lines += [
-                f"- {verdict(theirs > FINISH_RATIO)} {system} needs more than that: {theirs:.3f} ×.",
-                f"- {verdict(theirs_s >= factor * ours_s)} Keepstep recovers at least {factor} × faster than {system}: "
+                f"- {status(theirs > FINISH_RATIO)} {system} takes longer than that: {theirs:.3f} ×.",
+                f"- {status(theirs_s >= factor * ours_s)} Keepstep recovers at least {factor} × faster than {system}: "
                 f"{theirs_s / ours_s:.1f} × ({ours_s:.2f} s and {theirs_s:.2f} s).",
             ]
         else:
-            lines.append(f"- **No figure:** {system} did not get through the whole job in this run.")
+            lines.append(f"- **No figure:** {system} did not finish in this run.")
         for one in best(done, system):
             if (share := data_share(one, done["plain"])) < WHOLE:
                 own_s = median(one.recoveries_s)
                 lines.append(
-                    f"  - Not counted, since it trained on {share:.0%} of the data: {one.title}: "
+                    f"  - Excluded because it trained on {share:.0%} of the data: {one.title}: "
                     f"{to_plain(one, done['plain'], 'finish_s'):.3f} ×, and {own_s / ours_s:.1f} × ({own_s:.2f} s)."
                 )
     return lines
 
 
-def verdict(met: bool) -> str:
+def best_configurations(done: Mapping[str, Result]) -> str:
+    """Name the configurations of Keepstep that the targets use, which may differ."""
+    ours = best(done, "keepstep")
+    finish = min(ours, key=lambda one: to_plain(one, done["plain"], "finish_s"))
+    recovery = min(ours, key=lambda one: median(one.recoveries_s))
+    return f'The finish time is that of "{finish.title}", and the recovery time that of "{recovery.title}".'
+
+
+def status(met: bool) -> str:
     return "**Met:**" if met else "**Missed:**"
 
 
 def steps_of(one: Result) -> int:
-    """How many steps it finished."""
+    """Return the number of steps that a run finished."""
     return len({name.split("/")[0] for name in one.losses})
 
 
@@ -176,15 +189,15 @@ def p95(one: Result) -> float:
 
 
 def enough(done: Mapping[str, Result]) -> bool:
-    """Whether there is something to compare: the plain run, Keepstep and a peer."""
-    came_through = {name.partition("-")[0] for name, one in done.items() if not one.failure}
-    return {"plain", "keepstep"} < came_through
+    """Return whether the plain run, Keepstep and at least one other system finished."""
+    finished = {name.partition("-")[0] for name, one in done.items() if not one.failure}
+    return {"plain", "keepstep"} < finished
 
 
 def write(
     done: Mapping[str, Result], titles: Mapping[str, str], plan: dict[str, Any], folder: Path = DOCS
 ) -> None:
-    """Both files, from what is `enough`; `titles` of all systems, those not measured yet included."""
+    """Write the page and the chart. Requires `enough(done)`; `titles` includes systems not yet run."""
     results = [done[name] for name in titles if name in done]
     draw(results, folder / CHART.name)
     body = ["| " + " | ".join(HEADINGS) + " |", "|---" * len(HEADINGS) + "|"]
@@ -197,61 +210,62 @@ def write(
     plain = done["plain"]
     notes = [f"- {one.title}: {note}" for one in results for note in notes_on(one, plain)]
     notes += [f"- {title}: not run yet." for name, title in titles.items() if name not in done]
-    said = plan["versions"]
-    (folder / PAGE.name).write_text(
-        "\n".join(
-            [
-                "# Comparison",
-                "",
-                f"One job under each system: a GPT of 4.8 million parameters on Python's standard library, {RANKS} ranks, "
-                f"{plan['steps']} steps, and {len(plan['faults'])} faults at the same steps: {', '.join(plan['faults'])}. "
-                "Written by `python benchmarks/peers.py`, never by hand. One run of each counts, so a small difference says "
-                "nothing. The plain job ran after every second system: **÷ plain** compares a run with the plain ones "
-                "just before and after it, since the machine changes by the hour. The row of the plain one is its median run. "
-                "A step is short, one line of text for each rank: every recovery contains the step that is repeated, so "
-                "with longer steps the systems come closer to each other.",
-                "",
-                *body,
-                "",
-                "![steps done over time](comparison.png)",
-                "",
-                "From each fault to the next new step, in the order of the faults:",
-                "",
-                *faults,
-                *(["", "What the table does not say:", "", *notes] if notes else []),
-                "",
-                "## What the columns mean",
-                "",
-                EXPLAINED,
-                "## Targets",
-                "",
-                "Set before the run; each system with its best configuration among those that train on all the data:",
-                "",
-                *targets(done),
-                "",
-                "## What others do better",
-                "",
-                "Measured here:",
-                "",
-                *(better_than_ours(results, plain) or ["- Nothing in this run."]),
-                "",
-                "By design:",
-                "",
-                ELSEWHERE,
-                "## How it was measured",
-                "",
-                f"{said['cores']} cores ({said['processor']}) and {said['memory']} of memory shared by all processes, CPU and gloo, {said['system'].partition('-')[0]}; Python {said['python']}, torch {said['torch']}, "
-                f"Keepstep {said['keepstep']}, {', '.join(plan['peers'])}. Seeds: model and data 1, moments of the faults {plan['seed']}. "
-                "`benchmarks/peers.py` has no path for GPUs: it compares on CPUs alone, so there is no MFU, and nothing here says "
-                "how NCCL or a GPU's start-up would change these figures.",
-                "",
-            ]
-        )
+    text = page(
+        plan,
+        table=body,
+        recoveries=faults,
+        notes=notes,
+        goals=[*targets(done), "", best_configurations(done)],
+        advantages=better_than_ours(results, plain),
     )
+    (folder / PAGE.name).write_text(text, encoding="utf-8")
+
+
+def page(
+    plan: dict[str, Any],
+    *,
+    table: list[str],
+    recoveries: list[str],
+    notes: list[str],
+    goals: list[str],
+    advantages: list[str],
+) -> str:
+    """Assemble the page from the lines of its sections."""
+    machine = plan["versions"]
+    blocks = [
+        "# Comparison",
+        f"Each system trains a GPT with 4.8 million parameters on Python's standard library, with {RANKS} ranks, "
+        f"{plan['steps']} steps and {len(plan['faults'])} faults at the same steps: {', '.join(plan['faults'])}.",
+        "Each row is a single run, so small differences mean nothing. The plain job ran after every second system, and its "
+        "row is the median run. Steps are short, one line of text per rank. Every recovery includes a retried step, so "
+        "longer steps would narrow the differences. This page is generated by `python benchmarks/peers.py`.",
+        "\n".join(table),
+        "![Steps completed over time](comparison.png)",
+        "Time from each fault to the next new step:",
+        "\n".join(recoveries),
+        *(["Notes:", "\n".join(notes)] if notes else []),
+        "## Targets",
+        "The targets were set before the run. Each figure uses the system's best configuration for that figure, among "
+        "those that train on all the data.",
+        "\n".join(goals),
+        "## Where other systems are better",
+        "In this run:",
+        "\n".join(advantages or ["- Nothing."]),
+        "By design:",
+        DESIGN_ADVANTAGES,
+        "## Method",
+        f"All processes shared {machine['cores']} cores ({machine['processor']}) and {machine['memory']} of memory, with gloo "
+        f"on {machine['system'].partition('-')[0]}. Versions: Python {machine['python']}, torch {machine['torch']}, "
+        f"Keepstep {machine['keepstep']}, {', '.join(plan['peers'])}. Seeds: 1 for model and data, {plan['seed']} for fault "
+        "timing. The benchmark runs only on CPUs, so it says nothing about MFU, NCCL or GPU startup.",
+        SETTINGS,
+        COLUMNS,
+    ]
+    return "\n\n".join(block.rstrip() for block in blocks) + "\n"
 
 
 def draw(results: Sequence[Result], path: Path) -> None:
-    """Steps done over time, one line for each system."""
+    """Plot completed steps over time, one line per system."""
     import matplotlib
 
     matplotlib.use("Agg")

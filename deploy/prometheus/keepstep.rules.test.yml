@@ -29,8 +29,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: agents}
             exp_annotations:
-              summary: "Nodes train without their controller: no failure is repaired, and soon their workers end"
-              description: "agents: 2 nodes, for over a minute. At --isolation-timeout (10 minutes) they give up. `keepstep status` says what to type."
+              summary: "Nodes have no controller: failures are not repaired, and workers will exit soon"
+              description: "agents: 2 nodes, for over a minute. At --isolation-timeout (10 minutes) their workers exit. `keepstep status` shows the restart command."
               runbook_url: docs/operations.md#alert-controller-away
       - {eval_time: 5m, alertname: KeepstepControllerAway, exp_alerts: []}
 
@@ -58,13 +58,13 @@ tests:
         exp_alerts: &gone
           - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "A job that was under way answers no more: it has ended, or its controller is dead"
-              description: "c:1: `keepstep status` on its machine says which, and what to type."
+              summary: "A running job stopped responding: it ended, or its controller died"
+              description: "c:1: run `keepstep status` on its machine."
               runbook_url: docs/operations.md#alert-job-gone
           - exp_labels: {severity: critical, instance: "c:2", job: keepstep}
             exp_annotations:
-              summary: "A job that was under way answers no more: it has ended, or its controller is dead"
-              description: "c:2: `keepstep status` on its machine says which, and what to type."
+              summary: "A running job stopped responding: it ended, or its controller died"
+              description: "c:2: run `keepstep status` on its machine."
               runbook_url: docs/operations.md#alert-job-gone
       - {eval_time: 60m, alertname: KeepstepJobGone, exp_alerts: *gone}
       - {eval_time: 70m, alertname: KeepstepJobGone, exp_alerts: []}
@@ -85,7 +85,7 @@ tests:
           - exp_labels: {severity: critical, observe: "0", instance: "c:1", job: keepstep}
             exp_annotations:
               summary: "Protection is off: the next failure may end the job"
-              description: "c:1: a self-check failed. `keepstep status` says which, and for which ranks."
+              description: "c:1: a self-check failed. `keepstep status` shows the reason and the ranks."
               runbook_url: docs/operations.md#alert-protection-off
 
   - interval: 1m
@@ -99,7 +99,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "Training stands still: a rank has no worker"
+              summary: "Training is stalled: a rank has no worker"
               description: "c:1 has waited for 1m 30s; at --spare-timeout the job ends with code 75."
               runbook_url: docs/operations.md#alert-waiting-for-worker
       - {eval_time: 3m, alertname: KeepstepWaitingForWorker, exp_alerts: []}
@@ -116,7 +116,7 @@ tests:
           - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
             exp_annotations:
               summary: "An incident has been open for two minutes"
-              description: "c:1: `keepstep incidents show N` tells in which phase it is."
+              description: "c:1: `keepstep incidents show N` shows the current phase."
               runbook_url: docs/operations.md#alert-incident-open
 
   - interval: 1m
@@ -136,7 +136,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "The job says that it runs, but no step was committed for a long time"
+              summary: "The job is running but not committing steps"
               description: "c:1: no new step in 20 minutes."
               runbook_url: docs/operations.md#alert-no-progress
 
@@ -157,7 +157,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "No spare is ready: the next failure costs a start-up, or waits"
+              summary: "No spare is ready: the next failure must wait for a new worker"
               description: "c:1 was started with spares and has none."
               runbook_url: docs/operations.md#alert-no-spare
 
@@ -193,16 +193,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "Agents of some nodes are not heard"
-              description: "c:1: 1 nodes. Their workers may still train; failures there are seen late."
+              summary: "Some agents are disconnected or missing heartbeats"
+              description: "c:1: 1 nodes. Their workers may still train; failures there are detected late."
               runbook_url: docs/operations.md#alert-node-away
       - eval_time: 30m
         alertname: KeepstepRecordsUnkept
         exp_alerts:
           - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "Records of some ranks are held on their own node only"
-              description: "c:1: 8 ranks. The loss of their node would not be continued bit for bit."
+              summary: "Some ranks' state records have no backup on another node"
+              description: "c:1: 8 ranks. Recovery from the loss of their node would not be bit-identical."
               runbook_url: docs/operations.md#alert-records-unkept
     promql_expr_test:
       - expr: count(ALERTS{alertname="KeepstepManyIncidents", alertstate="firing"})

@@ -1,27 +1,27 @@
-# Alerts on Keepstep's jobs. What each means and what to do: docs/operations.md, "Alerts".
+# Alerts for Keepstep jobs. Each has a section in the runbook, docs/operations.md.
 # Checked by `promtool check rules` and by keepstep.rules.test.yml.
 groups:
   - name: keepstep
     rules:
-      # What the controller exports vanishes with it. The first of these two reads the agents: start them with --metrics-port.
+      # A dead controller exports nothing, so this alert reads the agents. Start them with --metrics-port.
       - alert: KeepstepControllerAway
         expr: count by (job) (keepstep_agent_controller_away_seconds > 60 and on (instance, job) keepstep_agent_workers > 0)
         labels:
           severity: critical
         annotations:
-          summary: "Nodes train without their controller: no failure is repaired, and soon their workers end"
-          description: "{{ $labels.job }}: {{ $value }} nodes, for over a minute. At --isolation-timeout (10 minutes) they give up. `keepstep status` says what to type."
+          summary: "Nodes have no controller: failures are not repaired, and workers will exit soon"
+          description: "{{ $labels.job }}: {{ $value }} nodes, for over a minute. At --isolation-timeout (10 minutes) their workers exit. `keepstep status` shows the restart command."
           runbook_url: docs/operations.md#alert-controller-away
 
-      # A scrape that fails (up == 0) ends the series at once, as a target does that is gone.
+      # A failed scrape (up == 0) ends the series immediately, like a removed target.
       - alert: KeepstepJobGone
         expr: max by (instance, job) (last_over_time(keepstep_job_state{state!~"finished|failed"}[1h])) == 1 unless on (instance, job) keepstep_job_state
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: "A job that was under way answers no more: it has ended, or its controller is dead"
-          description: "{{ $labels.instance }}: `keepstep status` on its machine says which, and what to type."
+          summary: "A running job stopped responding: it ended, or its controller died"
+          description: "{{ $labels.instance }}: run `keepstep status` on its machine."
           runbook_url: docs/operations.md#alert-job-gone
 
       - alert: KeepstepProtectionOff
@@ -31,7 +31,7 @@ groups:
           severity: critical
         annotations:
           summary: "Protection is off: the next failure may end the job"
-          description: "{{ $labels.instance }}: a self-check failed. `keepstep status` says which, and for which ranks."
+          description: "{{ $labels.instance }}: a self-check failed. `keepstep status` shows the reason and the ranks."
           runbook_url: docs/operations.md#alert-protection-off
 
       - alert: KeepstepWaitingForWorker
@@ -39,7 +39,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Training stands still: a rank has no worker"
+          summary: "Training is stalled: a rank has no worker"
           description: "{{ $labels.instance }} has waited for {{ $value | humanizeDuration }}; at --spare-timeout the job ends with code 75."
           runbook_url: docs/operations.md#alert-waiting-for-worker
 
@@ -50,7 +50,7 @@ groups:
           severity: critical
         annotations:
           summary: "An incident has been open for two minutes"
-          description: "{{ $labels.instance }}: `keepstep incidents show N` tells in which phase it is."
+          description: "{{ $labels.instance }}: `keepstep incidents show N` shows the current phase."
           runbook_url: docs/operations.md#alert-incident-open
 
       - alert: KeepstepNoProgress
@@ -59,7 +59,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The job says that it runs, but no step was committed for a long time"
+          summary: "The job is running but not committing steps"
           description: "{{ $labels.instance }}: no new step in 20 minutes."
           runbook_url: docs/operations.md#alert-no-progress
 
@@ -69,7 +69,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "No spare is ready: the next failure costs a start-up, or waits"
+          summary: "No spare is ready: the next failure must wait for a new worker"
           description: "{{ $labels.instance }} was started with spares and has none."
           runbook_url: docs/operations.md#alert-no-spare
 
@@ -96,8 +96,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Training did not go on bit for bit after an incident"
-          description: "{{ $labels.instance }}: no record of a rank fitted; its random state and data position are a twin's."
+          summary: "A recovery was not bit-identical"
+          description: "{{ $labels.instance }}: `keepstep incidents show N` gives the reason."
           runbook_url: docs/operations.md#alert-inexact
 
       - alert: KeepstepNodeAway
@@ -106,8 +106,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Agents of some nodes are not heard"
-          description: "{{ $labels.instance }}: {{ $value }} nodes. Their workers may still train; failures there are seen late."
+          summary: "Some agents are disconnected or missing heartbeats"
+          description: "{{ $labels.instance }}: {{ $value }} nodes. Their workers may still train; failures there are detected late."
           runbook_url: docs/operations.md#alert-node-away
 
       - alert: KeepstepRecordsUnkept
@@ -116,8 +116,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Records of some ranks are held on their own node only"
-          description: "{{ $labels.instance }}: {{ $value }} ranks. The loss of their node would not be continued bit for bit."
+          summary: "Some ranks' state records have no backup on another node"
+          description: "{{ $labels.instance }}: {{ $value }} ranks. Recovery from the loss of their node would not be bit-identical."
           runbook_url: docs/operations.md#alert-records-unkept
 
       - alert: KeepstepLedgerLost
@@ -126,7 +126,7 @@ groups:
           severity: warning
         annotations:
           summary: "The ledger cannot be written"
-          description: "{{ $labels.instance }}: training goes on, what happens now is not kept. Is the disk of the run directory full?"
+          description: "{{ $labels.instance }}: training continues, but new events are not saved. Is the disk of the run directory full?"
           runbook_url: docs/operations.md#alert-ledger-lost
 
       - alert: KeepstepLedgerSlow
@@ -135,8 +135,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Each write to the ledger takes long, and each decision waits for one"
-          description: "{{ $labels.instance }}: {{ $value | humanizeDuration }} a write."
+          summary: "Ledger writes are slow, which delays every recovery"
+          description: "{{ $labels.instance }}: {{ $value | humanizeDuration }} per write."
           runbook_url: docs/operations.md#alert-ledger-slow
 
       - alert: KeepstepGateSlow
@@ -145,7 +145,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Even the slowest rank of a node spends a tenth of its steps in the gate"
+          summary: "Even the slowest rank of a node spends a tenth of each step in the commit barrier"
           description: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of each step."
           runbook_url: docs/operations.md#alert-gate-slow
 
@@ -154,6 +154,6 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Messages about incidents were given up"
-          description: "{{ $labels.instance }}: the webhook took none of {{ $value | humanize }} messages for too long."
+          summary: "Webhook messages were dropped"
+          description: "{{ $labels.instance }}: {{ $value | humanize }} messages could not be delivered."
           runbook_url: docs/operations.md#alert-webhook-dropped

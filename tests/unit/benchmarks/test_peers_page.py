@@ -1,4 +1,4 @@
-"""The page that a buyer reads says all that was measured: what a peer does better, and which target was missed."""
+"""The comparison page reports every result, including missed targets and where other systems are better."""
 
 import sys
 from pathlib import Path
@@ -29,7 +29,7 @@ PLAN = {
 
 
 def run(name: str, finish_s: float = 10.0, recoveries_s: tuple[float, ...] = (), **changed: object) -> Result:
-    """Ten seconds of a hundred steps; the plain runs beside it took as long, unless `changed` says otherwise."""
+    """Return a run of 100 steps. The adjacent plain runs took 10 s, unless `changed` overrides that."""
     fields: dict[str, object] = {
         "title": name.upper(),
         "finish_s": finish_s,
@@ -45,7 +45,7 @@ def run(name: str, finish_s: float = 10.0, recoveries_s: tuple[float, ...] = (),
     return Result(name=name, **fields | changed)  # type: ignore[arg-type]
 
 
-def test_every_column_has_its_figure_and_the_page_says_how_it_was_measured(tmp_path: Path) -> None:
+def test_page_has_every_column_and_the_method(tmp_path: Path) -> None:
     ours = run("keepstep", 11.0, (0.5, 0.6, 1.6), recomputed=3, peak_bytes=1_200_000_000, others_share=0.04)
     ran = (
         run("plain"),
@@ -63,7 +63,7 @@ def test_every_column_has_its_figure_and_the_page_says_how_it_was_measured(tmp_p
     table = dict(zip(heading.split(" | ")[1:], cells.split(" | ")[1:], strict=True))
     assert table == {
         "finish s": "11.0",
-        "÷ plain": "1.00",  # of the tokens; that of the time stands before it
+        "÷ plain": "1.00",  # for tokens; the earlier column of this name is checked below
         "goodput": "82%",
         "recovery p50 s": "0.60",
         "p95 s": "1.50",
@@ -80,21 +80,22 @@ def test_every_column_has_its_figure_and_the_page_says_how_it_was_measured(tmp_p
     assert "- NVRx: not run yet." in written
     assert "- KEEPSTEP: 0.50 s, 0.60 s, 1.60 s" in written
     # Machine, versions, seeds, faults, command, and what was not measured.
-    for said in (
+    for expected in (
         "2 cores (Z80) and 25 GB of memory",
         "Python 3.11.7, torch 2.13.0, Keepstep 0.1.0, torchft-nightly==2026.10.26",
-        "moments of the faults 7",
+        "7 for fault timing",
         "2 faults at the same steps: SIGKILL to rank 1, SIGABRT to rank 0.",
         "`python benchmarks/peers.py`",
-        "has no path for GPUs",
+        "runs only on CPUs",
+        'The finish time is that of "KEEPSTEP", and the recovery time that of "KEEPSTEP".',
         "- **Missed:** Keepstep recovers at least 20 × faster than torchrun: 8.3 × (0.60 s and 5.00 s).",
         "- TORCHRUN needs less memory: 1000 MB; Keepstep at best 1200 MB.\n- TORCHRUN needs fewer changed lines: 3; Keepstep at best 7.\n\nBy design:",
     ):
-        assert said in written
+        assert expected in written
 
 
-def test_a_peer_is_better_by_the_column_that_the_reader_is_told_to_use() -> None:
-    """torchft took more seconds than Keepstep, in an hour when the plain job did, too."""
+def test_systems_are_ranked_by_their_ratio_to_the_plain_run() -> None:
+    """torchft took longer than Keepstep, but while the machine was slower for the plain job too."""
     ours = run("keepstep", 10.9, (0.5,), step_s=0.08)
     slow_hour = {"finish_s": 20.0, "step_s": 0.18, "tokens_per_s": 500.0}
     fewer = {f"{step}/{shard}": "0x1" for step in range(STEPS) for shard in range(2)}
@@ -102,17 +103,17 @@ def test_a_peer_is_better_by_the_column_that_the_reader_is_told_to_use() -> None
     same = run("torchrun", 10.91, (0.501,), step_s=0.08)
     assert peers_page.better_than_ours([run("plain"), ours, theirs, same], run("plain")) == [
         "- TORCHFT-SHRINKING finishes sooner: 1.06 × the plain run, with 67% of the data; Keepstep at best 1.09 × the plain run.",
-        "- TORCHFT-SHRINKING has the higher goodput (each at its own pace): 99%, with 67% of the data; Keepstep at best 73%.",
+        "- TORCHFT-SHRINKING has higher goodput: 99%, with 67% of the data; Keepstep at best 73%.",
         "- TORCHFT-SHRINKING trains on more tokens per second: 2.00 × the plain run, with 67% of the data; Keepstep at best 1.00 × the plain run.",
     ]
 
 
 @pytest.mark.parametrize(
-    ("finish_s", "recovery_s", "torchft_s", "verdicts"),
+    ("finish_s", "recovery_s", "torchft_s", "statuses"),
     [(11.0, 0.5, 2.0, ["Met", "Met", "Met"]), (11.1, 0.5, 1.9, ["Missed", "Met", "Missed"])],
 )
-def test_each_target_is_said_to_be_met_or_missed(
-    finish_s: float, recovery_s: float, torchft_s: float, verdicts: list[str]
+def test_each_target_is_reported_as_met_or_missed(
+    finish_s: float, recovery_s: float, torchft_s: float, statuses: list[str]
 ) -> None:
     fewer = {f"{step}/0": "0x1" for step in range(STEPS)}
     ran = (
@@ -122,15 +123,22 @@ def test_each_target_is_said_to_be_met_or_missed(
         run("torchft-shrinking", 10.5, (1.0,), losses=fewer),
     )
     assert peers_page.targets({one.name: one for one in ran}) == [
-        f"- **{verdicts[0]}:** Keepstep finishes within 1.10 × the undisturbed plain run: {finish_s / 10:.3f} ×.",
-        f"- **{verdicts[1]}:** torchft needs more than that: 1.500 ×.",
-        f"- **{verdicts[2]}:** Keepstep recovers at least 4 × faster than torchft: {torchft_s / recovery_s:.1f} × (0.50 s and {torchft_s:.2f} s).",
-        "  - Not counted, since it trained on 33% of the data: TORCHFT-SHRINKING: 1.050 ×, and 2.0 × (1.00 s).",
-        "- **No figure:** torchrun did not get through the whole job in this run.",
+        f"- **{statuses[0]}:** Keepstep finishes within 1.10 × the plain run: {finish_s / 10:.3f} ×.",
+        f"- **{statuses[1]}:** torchft takes longer than that: 1.500 ×.",
+        f"- **{statuses[2]}:** Keepstep recovers at least 4 × faster than torchft: {torchft_s / recovery_s:.1f} × (0.50 s and {torchft_s:.2f} s).",
+        "  - Excluded because it trained on 33% of the data: TORCHFT-SHRINKING: 1.050 ×, and 2.0 × (1.00 s).",
+        "- **No figure:** torchrun did not finish in this run.",
     ]
 
 
-def test_a_percentile_lies_between_the_nearest_two() -> None:
+def test_targets_name_the_configuration_behind_each_figure() -> None:
+    runs = (run("plain"), run("keepstep", 11.0, (0.2,)), run("keepstep-none", 10.5, (0.7,)))
+    assert peers_page.best_configurations({one.name: one for one in runs}) == (
+        'The finish time is that of "KEEPSTEP-NONE", and the recovery time that of "KEEPSTEP".'
+    )
+
+
+def test_percentile_interpolates() -> None:
     assert percentile([4.0, 1.0, 2.0, 3.0, 5.0], 0.95) == pytest.approx(4.8)
     assert percentile([3.0, 1.0], 0.5) == 2
     assert percentile([2.5], 0.95) == 2.5

@@ -1,0 +1,97 @@
+site_name: Keepstep
+site_description: Fault tolerance for distributed PyTorch training
+site_dir: build/site
+use_directory_urls: false  # the site can be opened from disk
+strict: true
+exclude_docs: |
+  *.py
+  __pycache__/
+
+theme:
+  name: material
+  font: false  # load nothing from the network
+  features: [navigation.sections, content.code.copy]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            heading_level: 3
+            members_order: source
+            separate_signature: true
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - index.md
+  - getting-started.md
+  - concepts.md
+  - limitations.md
+  - operations.md
+  - Guides:
+      - guides/training-script.md
+      - guides/state.md
+      - guides/data-loading.md
+      - guides/checkpoints.md
+      - guides/trackers.md
+      - guides/gpus.md
+      - guides/torchrun.md
+      - guides/verification.md
+      - guides/spares.md
+      - guides/inspection.md
+      - guides/migration.md
+      - guides/health-policy.md
+      - guides/backfill.md
+      - guides/cost-estimates.md
+  - Deployment:
+      - deployment/multi-node.md
+      - deployment/slurm.md
+      - deployment/kubernetes.md
+      - deployment/systemd.md
+      - deployment/security.md
+      - deployment/monitoring.md
+      - deployment/upgrades.md
+  - Reference:
+      - reference/python-api.md
+      - reference/unsupported.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/timeouts.md
+      - reference/exit-codes.md
+      - reference/metrics.md
+      - reference/signals.md
+      - reference/policy.md
+      - reference/http-api.md
+      - reference/json-output.md
+      - reference/run-directory.md
+      - reference/ledger.md
+      - reference/guarantee.md
+  - Design:
+      - design/architecture.md
+      - design/recovery-protocol.md
+      - design/failure-detection.md
+      - design/controller-failover.md
+      - design/per-rank-state.md
+      - design/state-transfer.md
+      - design/replica-verification.md
+  - Benchmarks:
+      - benchmarks/results.md
+      - benchmarks/comparison.md
+      - benchmarks/cost-model.md
