@@ -27,7 +27,7 @@ from keepstep.controller.agents.batching import Joining
 from keepstep.controller.agents.broadcast import Announcer
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.controller.agents.heartbeats import Heartbeats
-from keepstep.controller.agents.rpc import ask_all
+from keepstep.controller.agents.rpc import UnknownNodeError, ask_all
 from keepstep.controller.diagnostics.bandwidth import link_measured
 from keepstep.controller.diagnostics.incidents import Inquiries
 from keepstep.controller.diagnostics.log_collection import Bringing
@@ -228,6 +228,11 @@ class Controller:
         """Ask one node's agent something that people want to see. Never raises: see `Answer.ok`."""
         return (await self._ask_all((node,), what, about, timeout_s))[0]
 
+    def require_node(self, node: str) -> None:
+        """Raise UnknownNodeError if no agent has ever joined under this name."""
+        if node not in self._links:
+            raise UnknownNodeError(node)
+
     @property
     def nodes(self) -> tuple[str, ...]:
         """The nodes whose agents are connected now."""
@@ -244,13 +249,13 @@ class Controller:
         if self._end is not None and too_late:  # perhaps since a moment ago
             await wire_side.refuse(socket, *(wire_side.LATER if self._abandoned else wire_side.OVER))
             return
-        link, hear = self._admit(hello), (self._hear, self._join)
+        link = self._admit(hello)
         self.deputies.met(hello, socket.scope)
         connection = link.connection
         left: str | None = None
         try:
             await self._events.put(wire_side.joined(hello))
-            left = await wire_side.converse(socket, link, self._heartbeats.welcome(link), *hear)
+            left = await wire_side.converse(socket, link, self._heartbeats.welcome(link), self._hear)
         finally:
             if link.connection == connection:  # else a newer one has been admitted
                 self._left(link, left)
@@ -407,9 +412,6 @@ class Controller:
         events = self.health.hear(link.node, event) if isinstance(event, HealthSeen) else [event]
         for one in events:
             await self._joining.pass_on(one)
-
-    def _join(self, node: str, event: evt.Event) -> bool:
-        return self._admission.believes(node, event) and self._joining.join(event)
 
     def _admit(self, hello: AgentHello) -> AgentLink:
         for worker in hello.workers:

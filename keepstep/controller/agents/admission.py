@@ -139,14 +139,6 @@ class Admission:
             self._say(f"a report is refused: {error}", "error")
             raise
 
-    def believes(self, node: str, event: Any) -> bool:
-        """Whether `check` would let it pass."""
-        try:
-            self._check(node, event)
-        except WireError:
-            return False
-        return True
-
     def _check(self, node: str, event: Any) -> None:
         worker = getattr(event, "worker", None)
         several = getattr(event, "steps", None) or getattr(event, "connected_s", None) or ()

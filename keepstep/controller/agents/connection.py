@@ -11,12 +11,10 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any
 
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from keepstep.controller.api import shortcut
 from keepstep.core import events as evt
 from keepstep.core.actions import Announce
 from keepstep.core.events import (
@@ -32,7 +30,6 @@ from keepstep.errors import WireError
 from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
-from keepstep.wire.registry import TAGS
 from keepstep.wire.times import placed
 
 log = logging.getLogger("keepstep.controller")
@@ -42,6 +39,9 @@ HELLO_TIMEOUT_S = 10.0
 MAX_WAITING_MESSAGES = 1024
 MAX_QUESTIONS = 64
 LATE_S = 2.0  # without a word, from an agent that sends heartbeats
+HEARTBEAT = b""  # an agent's heartbeat is an empty message
+# Key in the ASGI scope's state: a callback that lifts the server's limits on unauthenticated clients.
+ON_AUTHENTICATED = "keepstep.on_authenticated"
 
 CLOSED_WRONG_TOKEN = 4401
 CLOSED_PROTOCOL = 4400
@@ -91,13 +91,6 @@ AGENT_EVENTS = (
 )
 
 
-# How they begin on the wire (see `keepstep.wire.codec`).
-_JOINED = tuple(
-    f'{{"type":"{TAGS[kind]}"'.encode()
-    for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeRecoveryPlanned)
-)
-
-
 class AgentLink:
     """What is on its way to one node's agent. The newest connection counts."""
 
@@ -111,7 +104,6 @@ class AgentLink:
         self.muted = False  # until the machine has heard of the newest connection, nothing is meant for it
         self._unsent: object | None = None
         self._tasks: tuple[asyncio.Task[None], ...] = ()
-        self._write: Callable[[bytes], bool] = lambda data: False
         self._asked: dict[int, Callable[[str, Answer], None]] = {}
         self.heartbeat_s = self.progress_s = 0.0  # how often it was told to say that it is there, and how far
         self.late = 0  # how often it said so later than that explains
@@ -135,13 +127,11 @@ class AgentLink:
             await deliver(self, message)
         finally:
             self._delivering = False
+            self._heard_s = time.monotonic()
 
     def send(self, message: object) -> None:
         """Queue a message, or one encoded already. A full queue marks the link as overflowed: that agent no
         longer listens."""
-        idle = self.connected and self._unsent is None and self._waiting.empty()
-        if idle and isinstance(message, bytes) and self._write(message):  # as those for all agents are
-            return
         try:
             self._waiting.put_nowait(message)
         except asyncio.QueueFull:
@@ -175,7 +165,8 @@ class AgentLink:
             hear(self.node, message)
         return isinstance(message, Answer)
 
-    def _beat(self) -> None:
+    def on_heartbeat(self) -> None:
+        """Record a heartbeat."""
         self._note_word()
         self._beats = True
 
@@ -188,36 +179,20 @@ class AgentLink:
         """Returns when everything has been sent (call with a timeout)."""
         await self._waiting.join()
 
-    def attach(self, socket: WebSocket, deliver: Deliver, join: Join) -> tuple[asyncio.Task[None], ...]:
+    def attach(self, socket: WebSocket, deliver: Deliver) -> tuple[asyncio.Task[None], ...]:
         """Speak over this connection from now on; an older one is given up."""
         for task in self._tasks:
             task.cancel()
         pump = asyncio.create_task(self._pump(socket), name=f"to-agent-{self.node}")
         read = asyncio.create_task(_read(socket, self, deliver), name=f"from-agent-{self.node}")
         self._tasks = (pump, read)
-        self._write = shortcut.take(socket.scope, self._beat, partial(self._take, read, join))
         self._heard_s = time.monotonic()
         return self._tasks
-
-    def _take(self, read: asyncio.Task[None], join: Join, data: bytes) -> bool:
-        """One of the reports that thousands make at the same moment, past `read`, which would wake for each.
-
-        False: it is none, or something is wrong with it, which `read` finds and says.
-        """
-        if not data.startswith(_JOINED) or self._delivering or read.done() or read.cancelling():
-            return False
-        try:
-            taken = join(self.node, decode(data))
-        except WireError:
-            return False
-        if taken:
-            self._note_word()
-        return taken
 
     def drop(self) -> None:
         """End the connection: its agent comes back and says what lives on its node."""
         for task in self._tasks:
-            task.cancel()
+            task.get_loop().call_soon(task.cancel)  # deferred, so that queued messages are sent first
 
     def detach(self, tasks: tuple[asyncio.Task[None], ...]) -> None:
         """A connection ended; when a newer one has replaced it, that one stays."""
@@ -236,7 +211,6 @@ class AgentLink:
 
 
 Deliver = Callable[[AgentLink, Any], Awaitable[None]]
-Join = Callable[[str, Any], bool]
 
 
 async def greet(socket: WebSocket, token: str) -> AgentHello | None:
@@ -279,17 +253,14 @@ def joined(hello: AgentHello) -> evt.AgentJoined:
     )
 
 
-async def converse(
-    socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver, join: Join
-) -> str | None:
+async def converse(socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver) -> str | None:
     """Speak with a greeted agent until it leaves. `deliver` may make it wait: that is the back-pressure.
-
-    `join(node, report)` takes what can be told together with other nodes' reports; False: it has to be delivered.
 
     Returns the agent's own words when it left for good; None when it may come back.
     """
+    socket.scope["state"][ON_AUTHENTICATED]()
     await socket.send_bytes(encode(welcome))
-    tasks = link.attach(socket, deliver, join)
+    tasks = link.attach(socket, deliver)
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -312,7 +283,11 @@ async def converse(
 
 async def _read(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
     while True:
-        message = placed(decode(await _receive(socket)), time.monotonic())
+        data = await _receive(socket)
+        if data == HEARTBEAT:
+            link.on_heartbeat()
+            continue
+        message = placed(decode(data), time.monotonic())
         if link.hear(message):
             continue
         if not isinstance(message, AGENT_EVENTS):

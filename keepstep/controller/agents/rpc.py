@@ -11,12 +11,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.controller.agents.connection import AgentLink
+from keepstep.errors import KeepstepError
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Answer, Ask
 
 YIELD_AFTER = 64  # nodes
 
 _requests = itertools.count(1)
+
+
+class UnknownNodeError(KeepstepError):
+    """No agent has joined the job under this node name."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(f"there is no node {node}")
 
 
 async def ask_all(
@@ -51,7 +59,7 @@ async def ask_all(
             over.set()
 
     for node in nodes:
-        why_not = links[node].ask(request, question, hear) if node in links else f"there is no node {node}"
+        why_not = links[node].ask(request, question, hear) if node in links else str(UnknownNodeError(node))
         if why_not:
             hear(node, Answer(request=request, ok=False, detail=why_not))
     try:

@@ -10,6 +10,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from keepstep.controller.agents.rpc import UnknownNodeError
+
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
 
@@ -39,9 +41,13 @@ def routes(controller: Controller) -> list[BaseRoute]:
 async def _from(
     controller: Controller, node: str, what: str, about: dict[str, Any], media_type: str
 ) -> Response:
+    try:
+        controller.require_node(node)
+    except UnknownNodeError as error:
+        raise HTTPException(404, str(error)) from None
     answer = await controller.ask(node, what, about, ANSWER_TIMEOUT_S)
     if not answer.ok:
-        raise HTTPException(404 if "there is no node" in answer.detail else 503, answer.detail)
+        raise HTTPException(503, answer.detail)
     return Response(answer.data, media_type=media_type)
 
 

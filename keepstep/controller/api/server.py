@@ -1,9 +1,8 @@
-"""The controller's listener: one socket, plain or TLS, served by uvicorn without its signal handling.
+"""The controller's listening socket, plain or TLS, served by uvicorn.
 
-Who has connected to the controller and is no agent that was let in: how many at once, how long without a request,
-and how large the first message may be. The agents' own listeners have such bounds as well (`keepstep.agent.peers.server`).
-
-What a request may ask for is decided elsewhere; so is how long an agent may take for its hello.
+Also limits unauthenticated clients: their number, the time until their first request, and the size of their first
+WebSocket message. `keepstep.agent.peers.server` applies similar limits on the agents. Authorization is in `app`; the
+timeout for an agent's hello is in `keepstep.controller.agents.connection`.
 """
 
 from __future__ import annotations
@@ -11,47 +10,40 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import functools
 import ipaddress
 import socket
 import time
 from collections.abc import Generator
-from http import HTTPStatus
 from typing import Any
 
 import uvicorn
 from starlette.applications import Starlette
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
+from uvicorn.server import ServerState
 from websockets.exceptions import InvalidState
-from websockets.frames import Frame, Opcode
-from websockets.http11 import Request
+from websockets.frames import CloseCode
 from websockets.protocol import State
+from websockets.server import ServerProtocol
 
-try:
-    from websockets.speedups import apply_mask
-except ImportError:  # a platform for which it was not compiled
-    from websockets.utils import apply_mask
-
-from keepstep.controller.api import shortcut
+from keepstep.controller.agents.connection import ON_AUTHENTICATED
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.tls import TlsFiles
 
 BACKLOG = 1024
-READ_AHEAD = 16  # messages of one connection
-# At once. For each heartbeat asyncio would have the kernel map a quarter of a megabyte, and unmap it again: ten times the
-# price of reading it. So much the allocator keeps at hand.
+# Size of the shared read buffer. By default asyncio allocates 256 KiB per read, and the resulting mmap and munmap
+# cost ten times as much as reading a heartbeat.
 READ_BYTES = 64 << 10
-# Only so that a dead connection is closed at last: agents say by themselves that they are there.
+# Pings only close dead connections eventually. Failure detection uses the agents' heartbeats.
 PING_S = 60.0
+MAX_STRANGERS = 4096
+REQUEST_TIMEOUT_S = 10.0
+MAX_HELLO_BYTES = 64 << 10  # an agent's hello lists its workers
+_MAX_FRAME_HEADER_BYTES = 14  # RFC 6455, section 5.2
 _STOP_TIMEOUT_S = 3
 _LOOK_S = 0.2
-# A client's pong without content: two bytes and its mask (RFC 6455, section 5.2).
-_HEARTBEAT, _HEARTBEAT_BYTES = b"\x8a\x80", 6
-# A client's message that is whole in one frame: its opcode; its mask's bit; how a length of two bytes is told.
-_MESSAGE, _MASKED, _TWO_BYTES = 0x82, 0x80, 126
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -89,93 +81,100 @@ def _is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.partition("%")[0]).is_loopback
 
 
-class _Protocol(WebSocketsSansIOProtocol):
-    """uvicorn stops reading a connection after every message until it is taken, at two system calls each time:
-    thousands of agents would make it the dearest part of a message. Here some may wait. And some is known by its
-    bytes: a heartbeat that comes alone, which the general way takes for a message until it has looked into it, and whole
-    messages that whoever listens takes at once. Until an agent is let in it may say little, one message at a time."""
+class Config(uvicorn.Config):
+    """uvicorn's configuration, plus the state that one server's connections share."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.strangers: set[asyncio.BaseTransport] = set()
+        self.read_buffer = memoryview(bytearray(READ_BYTES))
+
+
+class HttpProtocol(H11Protocol):
+    """The initial protocol of every connection. Limits how many may be open and how long they may stay idle."""
 
     config: Config
-    _let_in = False
+    _deadline: asyncio.TimerHandle | None = None
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        transport.max_size = READ_BYTES  # type: ignore[attr-defined]
-        self.conn.max_message_size = MAX_HELLO_BYTES
+        strangers = self.config.strangers
+        if len(strangers) >= MAX_STRANGERS:
+            transport.abort()
+            return
+        strangers.add(transport)
+        self._deadline = self.loop.call_later(REQUEST_TIMEOUT_S, self._abort_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.config.strangers.discard(self.transport)
+        if self._deadline is not None:
+            self._deadline.cancel()
         super().connection_lost(exc)
 
-    def _admit(self) -> None:
-        self._let_in = True
-        self.conn.max_message_size = self.config.ws_max_size
-        self.config.strangers.discard(self.transport)
+    def _abort_if_idle(self) -> None:
+        """Abort the connection unless it has sent a request or was upgraded to a WebSocket."""
+        closed = self.transport.is_closing()  # get_protocol() fails on a closed TLS transport
+        if self.cycle is None and not closed and self.transport.get_protocol() is self:
+            self.transport.abort()
+
+
+class WebSocketProtocol(asyncio.BufferedProtocol):
+    """Forwards to uvicorn's WebSocket protocol, and limits the bytes that an unauthenticated client may send.
+
+    uvicorn has one message size limit for all connections, and agents need a large one. The application lifts the
+    limit here by calling `scope["state"][ON_AUTHENTICATED]()`.
+    """
+
+    _transport: asyncio.Transport
+
+    def __init__(self, config: Config, server_state: ServerState, app_state: dict[str, Any]) -> None:
+        self._config = config
+        self._bytes_left: int | None = MAX_HELLO_BYTES + _MAX_FRAME_HEADER_BYTES
+        state = {**app_state, ON_AUTHENTICATED: self._on_authenticated}
+        self._inner = WebSocketsSansIOProtocol(config=config, server_state=server_state, app_state=state)
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self._transport = transport
+        self._inner.connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._config.strangers.discard(self._transport)
+        self._inner.connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        taken = 0
-        if self._is_between_frames():
-            if len(data) == _HEARTBEAT_BYTES and data.startswith(_HEARTBEAT):
-                self._shortcut.heard()
+        """Forward the upgrade request, which uvicorn passes in directly. Later data arrives in `buffer_updated`."""
+        self._inner.data_received(data)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._config.read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._bytes_left is not None:
+            self._bytes_left -= nbytes
+            if self._bytes_left < 0:
+                self._close_too_big()
                 return
-            taken = self._take(data)
-        if taken < len(data):
-            super().data_received(data[taken:])
+        self._inner.data_received(bytes(self._config.read_buffer[:nbytes]))
 
-    def _take(self, data: bytes) -> int:
-        """How many bytes of it were whole messages, and taken before their turn: so nothing may wait in front of them."""
-        if self.frames or self.close_sent or self.conn.state is not State.OPEN or not self.queue.empty():
-            return 0
-        taken = 0
-        while len(data) > taken + 1 and data[taken] == _MESSAGE:
-            length, mask = data[taken + 1] - _MASKED, taken + 2
-            if length == _TWO_BYTES:
-                length, mask = int.from_bytes(data[mask : mask + 2]), mask + 2
-            elif not 0 <= length < _TWO_BYTES:
-                break
-            content = mask + 4
-            end = content + length
-            if len(data) < end or not self._shortcut.told(apply_mask(data[content:end], data[mask:content])):
-                break
-            taken = end
-        return taken
+    def pause_writing(self) -> None:
+        self._inner.pause_writing()
 
-    def _is_between_frames(self) -> bool:
-        """Whether websockets waits for a frame's first byte; within one these bytes could mean anything."""
-        reading: object = self.conn.parser
-        for _ in range(2):  # the server's own parser, and the one of both sides
-            reading = getattr(reading, "gi_yieldfrom", None)
-        return getattr(reading, "__name__", "") == "at_eof"
+    def resume_writing(self) -> None:
+        self._inner.resume_writing()
 
-    def send_receive_event_to_app(self) -> None:
-        ahead = self._let_in and not self.read_paused and self.queue.qsize() < READ_AHEAD
-        if ahead:
-            self.read_paused = True  # so it need not be done
-        super().send_receive_event_to_app()
-        if ahead:
-            self.read_paused = False
+    def _on_authenticated(self) -> None:
+        self._bytes_left = None
+        self._config.strangers.discard(self._transport)
 
-    def handle_connect(self, event: Request) -> None:
-        super().handle_connect(event)
-        if self.response.status_code == HTTPStatus.SWITCHING_PROTOCOLS:
-            self._shortcut = shortcut.offer(self.scope, self._write, self._admit)  # type: ignore[arg-type]
-
-    def handle_pong(self, event: Frame) -> None:
-        self._shortcut.heard()
-        super().handle_pong(event)
-
-    def _write(self, data: bytes) -> bool:
-        if self.close_sent or self.disconnected or self.transport.is_closing() or not self.writable.is_set():
-            return False
-        if self.conn.state is not State.OPEN:  # the other side has just said farewell
-            return False
-        self.transport.write(_framed(data))
-        return True
-
-
-@functools.lru_cache(maxsize=4)  # what is told to thousands, one after another
-def _framed(data: bytes) -> bytes:
-    return Frame(Opcode.BINARY, data).serialize(mask=False, extensions=())
+    def _close_too_big(self) -> None:
+        if self._transport.is_closing():
+            return
+        closer = ServerProtocol(state=State.OPEN)
+        closer.send_close(
+            CloseCode.MESSAGE_TOO_BIG, f"the first message is limited to {MAX_HELLO_BYTES} bytes"
+        )
+        self._transport.write(b"".join(closer.data_to_send()))
+        self._transport.close()
 
 
 class _QuietServer(uvicorn.Server):
@@ -211,7 +210,7 @@ class Server:
             log_config=None,
             access_log=False,
             lifespan="off",
-            ws=_Protocol,
+            ws=WebSocketProtocol,  # type: ignore[arg-type]
             ws_max_size=MAX_FRAME_BYTES,
             ws_max_queue=64,
             ws_ping_interval=PING_S,
@@ -237,44 +236,3 @@ class Server:
             with contextlib.suppress(asyncio.TimeoutError, asyncio.CancelledError, InvalidState):
                 await asyncio.wait_for(self._task, _STOP_TIMEOUT_S + 2)
         self._sock.close()
-
-
-MAX_STRANGERS = 4096
-REQUEST_TIMEOUT_S = 10.0
-MAX_HELLO_BYTES = 64 << 10  # an agent's hello names its workers
-
-
-class Config(uvicorn.Config):
-    """One server's, and its strangers."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.strangers: set[asyncio.BaseTransport] = set()
-
-
-class HttpProtocol(H11Protocol):
-    """Every connection's first protocol; an agent's WebSocket gets another one with its request."""
-
-    config: Config
-    _deadline: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        strangers = self.config.strangers
-        if len(strangers) >= MAX_STRANGERS:
-            transport.abort()
-            return
-        strangers.add(transport)
-        self._deadline = self.loop.call_later(REQUEST_TIMEOUT_S, self._give_up)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.config.strangers.discard(self.transport)
-        if self._deadline is not None:
-            self._deadline.cancel()
-        super().connection_lost(exc)
-
-    def _give_up(self) -> None:
-        """It may be served by now, or speak another protocol. Under TLS a closed transport knows of none any more."""
-        closed = self.transport.is_closing()
-        if self.cycle is None and not closed and self.transport.get_protocol() is self:
-            self.transport.abort()

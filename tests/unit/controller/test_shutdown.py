@@ -9,7 +9,7 @@ from typing import Any
 
 from websockets.asyncio.client import connect
 
-from keepstep.controller.agents.connection import OVER
+from keepstep.controller.agents.connection import HEARTBEAT, OVER
 from keepstep.controller.shutdown import FAREWELL_TIMEOUT_S, RETURN_S, SILENT_S
 from keepstep.core import actions as act
 from keepstep.core import events as evt
@@ -28,7 +28,7 @@ def test_an_agent_that_says_nothing_any_more_is_not_waited_for(tmp_path: Path) -
             began_s = time.monotonic()
             for _ in range(4):  # it is busy ending its workers, and says so
                 await asyncio.sleep(0.5)
-                await socket.pong()
+                await socket.send(HEARTBEAT)
             assert not running.done()
             await running
             assert 2.0 + SILENT_S - 0.5 < time.monotonic() - began_s < FAREWELL_TIMEOUT_S - 2

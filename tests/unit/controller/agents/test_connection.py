@@ -13,6 +13,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from keepstep.controller.agents import batching, connection
+from keepstep.controller.agents.connection import HEARTBEAT
 from keepstep.controller.agents.heartbeats import Heartbeats
 from keepstep.core import actions as act
 from keepstep.core import events as evt
@@ -137,10 +138,10 @@ def test_an_agent_that_says_nothing_is_silent_until_it_speaks(tmp_path: Path) ->
         async with agent(job) as socket:
             for _ in range(15):
                 await asyncio.sleep(0.1)
-                await socket.pong()
+                await socket.send(HEARTBEAT)
             assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
             await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.told))
-            await socket.pong()
+            await socket.send(HEARTBEAT)
             await running
 
     play(tmp_path, machine, story)
@@ -155,7 +156,7 @@ def test_a_controller_whose_loop_stood_still_calls_nobody_silent(tmp_path: Path)
         async with agent(job) as socket:
             await until(lambda: bool(machine.told))
             time.sleep(2.5)
-            await socket.pong()
+            await socket.send(HEARTBEAT)
             await asyncio.sleep(0.3)
             job.controller.request_stop("SIGTERM")
 

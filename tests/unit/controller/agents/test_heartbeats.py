@@ -1,172 +1,93 @@
-"""Heartbeats and whole messages are known by their bytes where a frame may begin, and nowhere else."""
+"""Heartbeats and messages on an agent's connection to a real server."""
 
 from __future__ import annotations
 
 import asyncio
-import socket
-from typing import Any
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
-import uvicorn
-from uvicorn.server import ServerState
-from websockets.client import ClientProtocol
-from websockets.uri import parse_uri
+from websockets.asyncio.client import ClientConnection
 
-from keepstep.controller.api import shortcut
-from keepstep.controller.api.server import READ_BYTES, Config, _Protocol
-
-HEARTBEAT = bytes([0x8A, 0x80, 1, 2, 3, 4])
-NO_MASK = bytes(4)
-MASK = b"\x05\x06\x07\x08"
-URGENT = b"now"  # how a message begins that the listener takes at once
+from keepstep.controller.agents.connection import HEARTBEAT, AgentLink
+from keepstep.controller.api.server import READ_BYTES
+from keepstep.core import actions as act
+from keepstep.core import events as evt
+from keepstep.wire.codec import encode
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, heard, play, until
 
 
-class Wire(asyncio.Transport):
-    """Takes what the server writes."""
-
-    def write(self, data: Any) -> None:
-        pass
-
-    def is_closing(self) -> bool:
-        return False
-
-    def close(self) -> None:
-        pass
-
-    def pause_reading(self) -> None:
-        pass
-
-    def resume_reading(self) -> None:
-        pass
-
-
-def _long(size: int) -> bytes:
-    return b"\xfe" + size.to_bytes(2) if size < 1 << 16 else b"\xff" + size.to_bytes(8)
-
-
-def message(data: bytes, first: int = 0x82) -> bytes:
-    """One frame as a client sends it."""
-    size = bytes([0x80 | len(data)]) if len(data) < 126 else _long(len(data))
-    masked = bytes(byte ^ MASK[place % 4] for place, byte in enumerate(data))
-    return bytes([first]) + size + MASK + masked
-
-
-def received(pieces: list[bytes], monkeypatch: pytest.MonkeyPatch) -> tuple[int, list[bytes], int]:
-    """What comes of an agent's bytes: heartbeats, messages, and how often websockets was asked to look."""
-    heard, messages, looked = 0, [], 0
-    greeted = asyncio.Event()
-
-    def beat() -> None:
-        nonlocal heard
-        heard += 1
-
-    def told(data: bytes) -> bool:
-        if data.startswith(URGENT):
-            messages.append(data)
-        return data.startswith(URGENT)
-
-    async def agent(scope: Any, receive: Any, send: Any) -> None:
-        await receive()
-        await send({"type": "websocket.accept"})
-        shortcut.take(scope, beat, told)
-        greeted.set()
-        while (event := await receive())["type"] == "websocket.receive":
-            messages.append(event["bytes"])
-
-    async def story() -> None:
-        nonlocal looked
-        config = Config(agent, log_config=None, lifespan="off", ws_ping_interval=None)
-        config.load()
-        protocol = _Protocol(config, ServerState(), {})
-        protocol.connection_made(Wire())
-        client = ClientProtocol(parse_uri("ws://localhost/agent"))
-        client.send_request(client.connect())
-        protocol.data_received(b"".join(client.data_to_send()))
-        await greeted.wait()
-        general = protocol.conn.receive_data
-
-        def look(data: bytes) -> None:
-            nonlocal looked
-            looked += 1
-            general(data)
-
-        monkeypatch.setattr(protocol.conn, "receive_data", look)
-        for piece in pieces:
-            protocol.data_received(piece)
-        protocol.connection_lost(None)
-        await asyncio.gather(*protocol.tasks)
-
-    asyncio.run(asyncio.wait_for(story(), 20))
-    return heard, messages, looked
-
-
-def test_a_heartbeat_that_comes_alone_takes_the_short_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert received([HEARTBEAT] * 3, monkeypatch) == (3, [], 0)
-
-
-@pytest.mark.parametrize(
-    ("pieces", "heartbeats", "messages"),
-    [
-        pytest.param([b"\x82\x86" + NO_MASK, HEARTBEAT], 0, [HEARTBEAT], id="a message that looks like one"),
-        pytest.param([HEARTBEAT[:3], HEARTBEAT[3:], HEARTBEAT], 2, [], id="in two pieces, then whole"),
-        pytest.param([HEARTBEAT + HEARTBEAT], 2, [], id="two at once"),
-        pytest.param([b"\x82", b"\x81" + NO_MASK + b"x", HEARTBEAT], 1, [b"x"], id="after a message"),
-    ],
-)
-def test_bytes_mean_what_they_mean_where_they_stand(
-    pieces: list[bytes], heartbeats: int, messages: list[bytes], monkeypatch: pytest.MonkeyPatch
+def run_with_agent(
+    folder: Path, scenario: Callable[[Job, ClientConnection, AgentLink], Awaitable[None]]
 ) -> None:
-    assert received(pieces, monkeypatch)[:2] == (heartbeats, messages)
+    async def connected(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job) as socket:
+            await until(lambda: job.controller.nodes == ("n",) and bool(job.machine.told))
+            await scenario(job, socket, job.controller._links["n"])
+        job.controller.request_stop("SIGTERM", hard=True)
+
+    play(folder, ScriptedMachine({evt.StopRequested: END}), connected)
 
 
-@pytest.mark.parametrize("size", [3, 125, 126, 127, 128, 255, 256, 65535])
-def test_messages_that_come_whole_can_be_taken_at_once(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    data = URGENT.ljust(size, b".")
-    assert received([message(data), 3 * message(data)], monkeypatch) == (0, [data] * 4, 0)
+def exits(job: Job) -> list[evt.Event]:
+    return [event for event in job.machine.told if isinstance(event, evt.WorkerExited)]
 
 
-@pytest.mark.parametrize(
-    ("pieces", "messages"),
-    [
-        pytest.param([message(b"later")], [b"later"], id="of a kind that is not taken"),
-        pytest.param([message(b"later"), message(b"now")], [b"later", b"now"], id="behind one that waits"),
-        pytest.param([message(b"now")[:5], message(b"now")[5:]], [b"now"], id="in two pieces"),
-        pytest.param(
-            [message(b"now") + message(b"later")], [b"now", b"later"], id="behind one that is taken"
-        ),
-        pytest.param(
-            [message(b"now") + message(b"now")[:7], message(b"now")[7:]], [b"now"] * 2, id="half of it"
-        ),
-        pytest.param([message(b"now", 0x02), message(b"!", 0x80)], [b"now!"], id="in two frames"),
-        pytest.param([message(b"now" * 30000)], [b"now" * 30000], id="a long one"),
-    ],
-)
-def test_every_other_message_goes_the_usual_way_and_in_order(
-    pieces: list[bytes], messages: list[bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _, found, looked = received(pieces, monkeypatch)
-    assert found == messages and looked
+def test_heartbeat_refreshes_the_link_without_an_event(tmp_path: Path) -> None:
+    async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
+        sent_s = time.monotonic()
+        await socket.send(HEARTBEAT)
+        await until(lambda: link.heard_s > sent_s)
+        assert link.connected
+        assert [type(event) for event in job.machine.told] == [evt.AgentJoined]
+
+    run_with_agent(tmp_path, scenario)
 
 
-def test_asyncio_reads_no_more_at_once_than_we_say() -> None:
-    """Else each heartbeat of six bytes has the kernel map a quarter of a megabyte."""
-    sizes: list[int] = []
+def test_ping_is_not_a_heartbeat(tmp_path: Path) -> None:
+    """An agent that can send but not receive stops its heartbeats, but may still send a ping."""
 
-    class Pieces(_Protocol):
-        def data_received(self, data: bytes) -> None:
-            sizes.append(len(data))
+    async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
+        before_s = link.heard_s
+        await (await socket.ping())
+        assert link.heard_s == before_s
 
-    async def story() -> None:
-        config = uvicorn.Config(lambda *_: None, log_config=None, lifespan="off")
-        config.load()
-        ours, theirs = socket.socketpair()
-        with theirs:
-            loop = asyncio.get_running_loop()
-            await loop.connect_accepted_socket(lambda: Pieces(config, ServerState(), {}), ours)
-            theirs.setblocking(False)
-            await loop.sock_sendall(theirs, bytes(4 * READ_BYTES))
-            while sum(sizes) < 4 * READ_BYTES:
-                await asyncio.sleep(0.001)
+    run_with_agent(tmp_path, scenario)
 
-    asyncio.run(asyncio.wait_for(story(), 20))
-    assert max(sizes) <= READ_BYTES
+
+@pytest.mark.parametrize("size", [0, 200, 3 * READ_BYTES])
+def test_messages_between_heartbeats_arrive_intact_and_in_order(tmp_path: Path, size: int) -> None:
+    events = [evt.WorkerExited(worker=number, status=1, phase=str(number) * size) for number in range(4)]
+
+    async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
+        for event in events:
+            data = encode(event)
+            await socket.send(HEARTBEAT)
+            await socket.send([data[:5], data[5:]] if event.worker % 2 else data)
+        await until(lambda: len(exits(job)) == len(events))
+        assert exits(job) == events
+
+    run_with_agent(tmp_path, scenario)
+
+
+def test_time_spent_delivering_does_not_count_as_silence() -> None:
+    link = AgentLink("n")
+
+    async def blocked(link: AgentLink, event: evt.Event) -> None:
+        await asyncio.sleep(0.05)
+
+    started_s = time.monotonic()
+    asyncio.run(link.deliver(evt.Ticked(), blocked))
+    assert link.heard_s > started_s + 0.04
+
+
+def test_message_queued_just_before_a_drop_is_still_sent(tmp_path: Path) -> None:
+    async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
+        release = act.Release(workers=(1,))
+        link.send(encode(release))
+        link.drop()
+        assert await heard(socket) == release
+        await until(lambda: not link.connected)
+
+    run_with_agent(tmp_path, scenario)

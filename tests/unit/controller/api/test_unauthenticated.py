@@ -114,3 +114,18 @@ def test_an_agent_that_has_left_over_tls_is_forgotten_without_a_word(
 
     tell(tmp_path, story)
     assert troubles == []
+
+
+def test_fragments_count_towards_the_first_message_limit(tmp_path: Path) -> None:
+    async def story(job: Job) -> None:
+        async with connect(job.websocket_url, proxy=None) as client:
+            with contextlib.suppress(ConnectionClosed):
+                await client.send(
+                    [bytes(strangers.MAX_HELLO_BYTES // 2), bytes(strangers.MAX_HELLO_BYTES // 2 + 1)]
+                )
+            with pytest.raises(ConnectionClosed) as closed:
+                await client.recv()
+            assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
+        await until(lambda: not job.server.strangers)
+
+    tell(tmp_path, story)
