@@ -7,16 +7,13 @@ from __future__ import annotations
 
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded
 from keepstep.core.types import Generation
+from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Violation
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
 
 MOST = 3
 
@@ -24,7 +21,7 @@ MOST = 3
 class Fills:
     """What runs where. `queue` draws from a generator of its own: the stories stay as they are."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
         self._rng = Random(cluster.story.seed ^ 0xF111)
         self._runs: dict[tuple[str, int], tuple[int, int]] = {}  # (node, slot) -> fill, run

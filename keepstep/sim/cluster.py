@@ -44,6 +44,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Generation
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.sim import api
 from keepstep.sim.backfill import Fills
 from keepstep.sim.collectives import Room
 from keepstep.sim.event_queue import Agenda, Channel
@@ -167,7 +168,7 @@ class Cluster:
     def chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def later(self, worker: VirtualWorker, delay_s: float, errand: Callable[[], None]) -> None:
+    def later(self, worker: api.Worker, delay_s: float, errand: Callable[[], None]) -> None:
         """An errand of a process: void when it is dead by then, put off while it is stopped."""
 
         def run() -> None:
@@ -189,7 +190,7 @@ class Cluster:
 
     # ---- messages -------------------------------------------------------------------------------
 
-    def report(self, worker: VirtualWorker, event: Event) -> None:
+    def report(self, worker: api.Worker, event: Event) -> None:
         """A worker's word to the controller, through its agent; in the order in which it speaks."""
         if worker.node in self.reach.cut:
             return  # whoever is cut off says it again, or is told what happened meanwhile
@@ -343,7 +344,7 @@ class Cluster:
 
     # ---- deaths and other mishaps ---------------------------------------------------------------
 
-    def exit(self, worker: VirtualWorker, status: int) -> None:
+    def exit(self, worker: api.Worker, status: int) -> None:
         if not worker.alive:
             return
         worker.alive, worker.status = False, status

@@ -6,16 +6,11 @@ sees nothing, one by one and on its own, as on a real network.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import verdict
+from keepstep.sim import api
 from keepstep.sim.invariants import Violation
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-    from keepstep.sim.virtual_worker import VirtualWorker
 
 FAILURE_SEEN = 0.9  # the rest of the time a member sees nothing and stays until it is interrupted
 FAILURE_AFTER_COMPLETION = 0.5
@@ -25,16 +20,16 @@ CONNECT_TIMEOUT_S = 15.0
 class Room:
     """The store and the connections of one generation."""
 
-    def __init__(self, cluster: Cluster, generation: Generation) -> None:
+    def __init__(self, cluster: api.Cluster, generation: Generation) -> None:
         self.cluster = cluster
         self.generation = generation
-        self.arrived: dict[int, VirtualWorker] = {}
+        self.arrived: dict[int, api.Worker] = {}
         self.left: set[int] = set()
         self.votes: dict[int, Vote] = {}
         self.contributed: dict[tuple[str, int], dict[int, int]] = {}
         # Who waits here, and which way its thread was on when it began to.
         self.waiting: dict[int, int] = {}
-        self.serving: dict[int, VirtualWorker] = {}
+        self.serving: dict[int, api.Worker] = {}
         self.receiving: dict[int, tuple[int, ...]] = {}
         self.holding: dict[tuple[int, int], set[int]] = {}  # plan and step -> sources whose targets hold it
 
@@ -46,7 +41,7 @@ class Room:
 
     # ---- coming and going -----------------------------------------------------------------------
 
-    def arrive(self, worker: VirtualWorker) -> None:
+    def arrive(self, worker: api.Worker) -> None:
         self.arrived[worker.number] = worker
         self._wait(worker)
         self.cluster.later(worker, CONNECT_TIMEOUT_S, lambda: worker.connect_timed_out(self))
@@ -54,7 +49,7 @@ class Room:
             for member in list(self.arrived.values()):
                 self._deliver(member, member.connected)
 
-    def leave(self, worker: VirtualWorker) -> None:
+    def leave(self, worker: api.Worker) -> None:
         """The worker died or cut its connections: whoever waits for it may see that."""
         if worker.number not in self.arrived or worker.number in self.left:
             return
@@ -65,21 +60,21 @@ class Room:
             if self.broken or number in self.receiving:
                 self._may_fail(self.arrived[number])
 
-    def fail_one(self, worker: VirtualWorker) -> None:
+    def fail_one(self, worker: api.Worker) -> None:
         """A connection breaks though nobody died."""
         self._may_fail(worker, certain=True)
 
-    def _may_fail(self, worker: VirtualWorker, certain: bool = False) -> None:
+    def _may_fail(self, worker: api.Worker, certain: bool = False) -> None:
         if certain or self.cluster.chance(FAILURE_SEEN):
             token = worker.token
             self.cluster.later(worker, self.cluster.delay(0.05), lambda: worker.saw_failure(self, token))
 
-    def _wait(self, worker: VirtualWorker) -> None:
+    def _wait(self, worker: api.Worker) -> None:
         self.waiting[worker.number] = worker.token
         if self.broken:
             self._may_fail(worker)
 
-    def _deliver(self, worker: VirtualWorker, success: object) -> None:
+    def _deliver(self, worker: api.Worker, success: object) -> None:
         token = self.waiting.get(worker.number)
         if token is None:
             return  # it saw a failure, or went away, before the others were there
@@ -98,7 +93,7 @@ class Room:
 
     # ---- votes ----------------------------------------------------------------------------------
 
-    def vote(self, worker: VirtualWorker, vote: Vote) -> None:
+    def vote(self, worker: api.Worker, vote: Vote) -> None:
         self.votes[worker.number] = vote
         self._wait(worker)
         if len(self.votes) == len(self.generation.members):
@@ -109,7 +104,7 @@ class Room:
 
     # ---- collectives ----------------------------------------------------------------------------
 
-    def contribute(self, worker: VirtualWorker, kind: str, step: int, value: int = 0) -> None:
+    def contribute(self, worker: api.Worker, kind: str, step: int, value: int = 0) -> None:
         """`kind`: "gradients" or "gate" of `step`; a gate's result is the largest value."""
         contributions = self.contributed.setdefault((kind, step), {})
         if worker.number in contributions:
@@ -127,20 +122,20 @@ class Room:
 
     # ---- copies ---------------------------------------------------------------------------------
 
-    def serve(self, worker: VirtualWorker) -> None:
+    def serve(self, worker: api.Worker) -> None:
         self.serving[worker.number] = worker
         for target, sources in list(self.receiving.items()):
             if worker.number in sources:
                 self._copy(worker, self.arrived[target])
 
-    def receive(self, worker: VirtualWorker, sources: tuple[int, ...]) -> None:
+    def receive(self, worker: api.Worker, sources: tuple[int, ...]) -> None:
         self.receiving[worker.number] = sources
         self._wait(worker)
         ready = [number for number in sources if number in self.serving]
         if ready:
             self._copy(self.serving[ready[0]], worker)
 
-    def _copy(self, source: VirtualWorker, target: VirtualWorker) -> None:
+    def _copy(self, source: api.Worker, target: api.Worker) -> None:
         del self.receiving[target.number]
         token = target.token
 

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keepstep.core.events import WorkerSuspected
+from keepstep.sim import api
 from keepstep.sim.nodes import cut_node, lose_node, page_published, restart_agent
 from keepstep.sim.scenario import Cue, Mishap
-from keepstep.sim.virtual_worker import VirtualWorker
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-
 
 NODE_MISHAPS = {"node": lose_node, "cut": cut_node, "agent": restart_agent}
 
 
-def befall(cluster: Cluster, mishap: Mishap) -> None:
+def befall(cluster: api.Cluster, mishap: Mishap) -> None:
     cluster.last_mishap_s = cluster.agenda.now_s
     if mishap.kind == "controller":
         cluster.crash_pending = True
@@ -29,7 +23,7 @@ def befall(cluster: Cluster, mishap: Mishap) -> None:
         strike(cluster, worker, mishap.kind)
 
 
-def on_cue(cluster: Cluster, cue: Cue, line: str) -> None:
+def on_cue(cluster: api.Cluster, cue: Cue, line: str) -> None:
     cluster.last_mishap_s = cluster.agenda.now_s
     match cue.kind:
         case "controller":
@@ -41,7 +35,7 @@ def on_cue(cluster: Cluster, cue: Cue, line: str) -> None:
             strike(cluster, cluster.workers[number], cue.kind)
 
 
-def strike(cluster: Cluster, worker: VirtualWorker, kind: str) -> None:
+def strike(cluster: api.Cluster, worker: api.Worker, kind: str) -> None:
     cluster.tell(f"*** {kind} w{worker.number} ({worker.machine.phase}@{worker.machine.step_count})")
     match kind:
         case "kill":
@@ -57,7 +51,7 @@ def strike(cluster: Cluster, worker: VirtualWorker, kind: str) -> None:
                 worker.room.fail_one(worker)
 
 
-def suspect(cluster: Cluster, worker: VirtualWorker, after_s: float, reason: str) -> None:
+def suspect(cluster: api.Cluster, worker: api.Worker, after_s: float, reason: str) -> None:
     def suspect() -> None:
         if worker.alive and (worker.stopped or after_s == 0.0) and worker.node in cluster.channels:
             event = WorkerSuspected(
@@ -69,7 +63,7 @@ def suspect(cluster: Cluster, worker: VirtualWorker, after_s: float, reason: str
     cluster.agenda.after(after_s, suspect)
 
 
-def wake(cluster: Cluster, worker: VirtualWorker) -> None:
+def wake(cluster: api.Cluster, worker: api.Worker) -> None:
     worker.stopped = False
     backlog, worker.backlog = worker.backlog, []
     for errand in backlog:
@@ -77,7 +71,7 @@ def wake(cluster: Cluster, worker: VirtualWorker) -> None:
             errand()
 
 
-def choose(cluster: Cluster, mishap: Mishap) -> VirtualWorker | None:
+def choose(cluster: api.Cluster, mishap: Mishap) -> api.Worker | None:
     newest = cluster.controller.state.newest if cluster.controller is not None else None
     # After its last gate a worker is unprotected.
     alive = [w for w in cluster.workers.values() if w.alive and not w.finished]

@@ -7,17 +7,28 @@ the same content hold the same bytes of a model.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from keepstep.core.types import Attempt, Generation, Lineage, RecoveryPlan
+from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
-
-if TYPE_CHECKING:
-    from keepstep.sim.virtual_worker import VirtualWorker
 
 Content = tuple[int, ...]
 
 _UPDATING = (WorkerPhase.UPDATE, WorkerPhase.ROLL)
+
+
+class WorkerState(Protocol):
+    """The attributes of a simulated worker that the invariants check."""
+
+    machine: WorkerMachine
+    number: int
+    alive: bool
+    finished: bool
+    shard: str
+    content: Content | None
+    gradients: tuple[int, Content] | None
+    torn: bool
 
 
 class Violation(Exception):  # noqa: N818 - it is a finding of the simulator, no error of a program
@@ -81,7 +92,7 @@ class Invariants:
             known = self._lineages[content] = before.extend(Attempt(content[-1], len(content) - 1))
         return known
 
-    def check(self, worker: VirtualWorker) -> None:
+    def check(self, worker: WorkerState) -> None:
         """The worker says of itself what is true, and it trains only with whole, right state."""
         machine, content = worker.machine, worker.content
         phase = machine.phase
@@ -108,7 +119,7 @@ class Invariants:
                     f"(worker {worker.number})"
                 )
 
-    def update_applied(self, worker: VirtualWorker, content: Content, base: Content) -> None:
+    def update_applied(self, worker: WorkerState, content: Content, base: Content) -> None:
         if content != base:
             raise Violation(f"worker {worker.number} applies gradients of {base} to a state of {content}")
 
@@ -117,14 +128,14 @@ class Invariants:
         if step > self.published.get(world, 0):
             self.published[world] = step
 
-    def verdict_learnt(self, worker: VirtualWorker, number: int, verdict: RecoveryPlan) -> None:
+    def verdict_learnt(self, worker: WorkerState, number: int, verdict: RecoveryPlan) -> None:
         published = self.published.get(self.world_of(number), 0)
         if verdict.target is not None and verdict.target < published:
             raise Violation(
                 f"generation {number} goes back from published step {published} to {verdict.target}, silently"
             )
 
-    def rolled_back(self, number: int, voters: Iterable[VirtualWorker]) -> None:
+    def rolled_back(self, number: int, voters: Iterable[WorkerState]) -> None:
         """A rollback is right only when no lineage is live in every shard."""
         held: dict[Content, set[str]] = {}
         for worker in voters:

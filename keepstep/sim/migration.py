@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from keepstep.core.actions import Prepare, ServeMigration
 from keepstep.core.events import (
@@ -21,18 +20,15 @@ from keepstep.core.events import (
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyStarted, Interrupted, PlanDue, StateAdopted
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim import api
 from keepstep.sim.invariants import Content
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-    from keepstep.sim.virtual_worker import VirtualWorker
 
 STANDS_STILL = (WorkerPhase.RUN, WorkerPhase.GATE)  # parameters and optimizer state
 COPIES_UNTIL_TOO_LARGE = 2
 FIRST_LOOK_S, LAST_LOOK_S = 0.02, 5.0
 
 
-def ask_for_moves(cluster: Cluster) -> None:
+def ask_for_moves(cluster: api.Cluster) -> None:
     """As many as the story has, at moments of their own generator. A drained node is given back after a while."""
     rng = Random(cluster.story.seed ^ 0x30FE)
 
@@ -53,7 +49,7 @@ def ask_for_moves(cluster: Cluster) -> None:
         cluster.agenda.after(at_s, partial(ask, wish))
 
 
-def take_order(action: ServeMigration | Prepare, worker: VirtualWorker) -> None:
+def take_order(action: ServeMigration | Prepare, worker: api.Worker) -> None:
     """What the controller tells the source, and then the target."""
     if isinstance(action, ServeMigration):
         worker.lending.begin(action)
@@ -64,7 +60,7 @@ def take_order(action: ServeMigration | Prepare, worker: VirtualWorker) -> None:
 class Lending:
     """A rank's player as the source of a move."""
 
-    def __init__(self, worker: VirtualWorker) -> None:
+    def __init__(self, worker: api.Worker) -> None:
         self._worker = worker
         self.target: int | None = None
         self._held: int | None = None  # the step whose state the target says to hold
@@ -112,11 +108,11 @@ class Lending:
 class Following:
     """A parked worker that is built as a rank and follows its player until the switch."""
 
-    def __init__(self, worker: VirtualWorker) -> None:
+    def __init__(self, worker: api.Worker) -> None:
         self._worker = worker
         self.rank: int | None = None
         self._turn = 0  # grows with each order to prepare: what an older one began is void
-        self._source: VirtualWorker | None = None
+        self._source: api.Worker | None = None
         self._plan: Generation | None = None
         self._held: int | None = None
         self._copied: Content = ()  # counts for nothing until it is adopted
@@ -163,7 +159,7 @@ class Following:
         lasts_s = self._worker.cluster.delay(0.06)
         self._soon(lasts_s, self._end_copy, source, source.content, step)
 
-    def _end_copy(self, source: VirtualWorker, content: Content, step: int) -> None:
+    def _end_copy(self, source: api.Worker, content: Content, step: int) -> None:
         whole = source.alive and source.machine.phase in STANDS_STILL and source.content == content
         if whole:
             self._held, self._failed_copies = step, 0
@@ -175,7 +171,7 @@ class Following:
         if not self._told or self._plan is not None:
             self._soon(FIRST_LOOK_S, self._look, FIRST_LOOK_S)
 
-    def _say_held(self, source: VirtualWorker) -> None:
+    def _say_held(self, source: api.Worker) -> None:
         if self._plan is not None:
             source.lending.note(self._held)
         elif not self._told:
@@ -186,7 +182,7 @@ class Following:
                 self._worker, MigrationTargetReady(worker=self._worker.number, rank=self.rank, fits=fits)
             )
 
-    def hear_switch(self, source: VirtualWorker, plan: Generation) -> None:
+    def hear_switch(self, source: api.Worker, plan: Generation) -> None:
         """The source's update begins: apply the same gradients, if this step's state is here."""
         held, gradients = self._held, source.gradients
         self._turn += 1
@@ -195,7 +191,7 @@ class Following:
             return
         self._soon(self._worker.cluster.delay(0.05), self._adopt, source, gradients, plan)
 
-    def _adopt(self, source: VirtualWorker, gradients: tuple[int, Content], plan: Generation) -> None:
+    def _adopt(self, source: api.Worker, gradients: tuple[int, Content], plan: Generation) -> None:
         worker, (number, base) = self._worker, gradients
         if source.alive:  # else nobody proves what came of the update
             worker.cluster.invariants.update_applied(worker, self._copied, base)

@@ -6,7 +6,6 @@ What the controller's shell would see of it is told to the core: broken connecti
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from keepstep.core.actions import Probe
 from keepstep.core.detection.heartbeats import ASKING_S
@@ -19,11 +18,8 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-    from keepstep.sim.virtual_worker import VirtualWorker
 
 SILENCE_TOLD_S = 1.0
 VICTIM = "n1"
@@ -32,7 +28,7 @@ VICTIM = "n1"
 class Reach:
     """Which nodes the controller and the other nodes reach at this moment."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
         self.cut: set[str] = set()
         self._held: dict[str, list[Callable[[], None]]] = {}
@@ -59,7 +55,7 @@ class Reach:
         return self._held.pop(node, [])
 
 
-def page_published(cluster: Cluster, worker: VirtualWorker) -> int:
+def page_published(cluster: api.Cluster, worker: api.Worker) -> int:
     """The newest published step over the pages of a worker's node, of workers of one world only."""
     if worker.machine.generation is None:
         return 0
@@ -74,15 +70,15 @@ def page_published(cluster: Cluster, worker: VirtualWorker) -> int:
     )
 
 
-def can_be_lost(cluster: Cluster) -> bool:
+def can_be_lost(cluster: api.Cluster) -> bool:
     return VICTIM in cluster.channels and not any(w.finished for w in cluster.workers.values())
 
 
-def of_victim(cluster: Cluster) -> list[VirtualWorker]:
+def of_victim(cluster: api.Cluster) -> list[api.Worker]:
     return [w for w in cluster.workers.values() if w.alive and w.node == VICTIM]
 
 
-def lose_node(cluster: Cluster) -> None:
+def lose_node(cluster: api.Cluster) -> None:
     """The machine dies: agent and workers at once, every connection breaks."""
     if not can_be_lost(cluster):
         return
@@ -95,7 +91,7 @@ def lose_node(cluster: Cluster) -> None:
     cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
 
 
-def cut_node(cluster: Cluster) -> None:
+def cut_node(cluster: api.Cluster) -> None:
     """Its network is cut: everybody lives, nobody hears anybody; later it may heal."""
     if not can_be_lost(cluster) or cluster.reach.away(VICTIM):
         return
@@ -131,7 +127,7 @@ def cut_node(cluster: Cluster) -> None:
     cluster.agenda.after(heals_s, heal)
 
 
-def restart_agent(cluster: Cluster) -> None:
+def restart_agent(cluster: api.Cluster) -> None:
     """The agent dies and comes back; its workers live on, and what was said meanwhile waited."""
     if VICTIM not in cluster.channels or cluster.reach.away(VICTIM):
         return
@@ -149,7 +145,7 @@ def restart_agent(cluster: Cluster) -> None:
     cluster.agenda.after(0.05 + cluster.delay(2.0), come_back)
 
 
-def _join_again(cluster: Cluster) -> None:
+def _join_again(cluster: api.Cluster) -> None:
     """The new connection counts from the moment at which the core hears of it."""
     hello = joined(cluster, VICTIM)
 
@@ -165,7 +161,7 @@ def _join_again(cluster: Cluster) -> None:
     cluster.channels[VICTIM].send(cluster.delay(0.01), heard)
 
 
-def parked_again(cluster: Cluster, node: str) -> None:
+def parked_again(cluster: api.Cluster, node: str) -> None:
     """What an agent says after its hello: who waits for a rank there."""
     for worker in list(cluster.workers.values()):
         parked = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
@@ -173,7 +169,7 @@ def parked_again(cluster: Cluster, node: str) -> None:
             cluster.hear(WorkerIdle(worker=worker.number, readiness=worker.readiness))
 
 
-def joined(cluster: Cluster, node: str) -> AgentJoined:
+def joined(cluster: api.Cluster, node: str) -> AgentJoined:
     """What a node's agent says when it connects."""
     here = [worker for worker in cluster.workers.values() if worker.node == node]
     return AgentJoined(
@@ -187,7 +183,7 @@ def joined(cluster: Cluster, node: str) -> AgentJoined:
     )
 
 
-def answer_probe(cluster: Cluster, probe: Probe) -> None:
+def answer_probe(cluster: api.Cluster, probe: Probe) -> None:
     """A node tries to reach another one, and says what it found."""
     if probe.by not in cluster.channels or cluster.reach.away(probe.by):
         return

@@ -6,7 +6,6 @@ What it really holds (`content`, `gradients`, `torn`) is kept apart from what th
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from keepstep.core.events import (
     FailureReported,
@@ -47,15 +46,11 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.sim.collectives import Room
+from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Content
 from keepstep.sim.migration import Following, Lending
 from keepstep.sim.nodes import page_published
-
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-
 
 REPEAT_S = 5.0
 
@@ -63,7 +58,7 @@ REPEAT_S = 5.0
 class VirtualWorker:
     """One virtual process on a slot of a node."""
 
-    def __init__(self, cluster: Cluster, machine: WorkerMachine, node: str, slot: int) -> None:
+    def __init__(self, cluster: api.Cluster, machine: WorkerMachine, node: str, slot: int) -> None:
         self.cluster = cluster
         self.machine = machine
         self.number = machine.worker
@@ -78,7 +73,7 @@ class VirtualWorker:
         self.content: Content | None = None
         self.torn = False
         self.gradients: tuple[int, Content] | None = None
-        self.room: Room | None = None
+        self.room: api.Room | None = None
         self.published = 0
         self.resumed_in = -1
         self.begun = -1  # the newest step that was started
@@ -222,7 +217,7 @@ class VirtualWorker:
         self.cluster.tell(f"w{self.number} connects as rank {rank} of generation {generation.number}")
         self.room.arrive(self)
 
-    def connected(self, room: Room) -> None:
+    def connected(self, room: api.Room) -> None:
         self._turn()
         if room.generation.fresh:
             self.content, self.torn, self.shard = (), False, self.machine.shard
@@ -230,13 +225,13 @@ class VirtualWorker:
         if self.machine.phase is WorkerPhase.RUN:
             self._next_step()
 
-    def connect_timed_out(self, room: Room) -> None:
+    def connect_timed_out(self, room: api.Room) -> None:
         if self.room is room and self.machine.phase is WorkerPhase.CONNECT:
             room.waiting.pop(self.number, None)
             self._turn()
             self.take(CollectiveFailed(reason="not all members connected in time"))
 
-    def votes_counted(self, room: Room) -> None:
+    def votes_counted(self, room: api.Room) -> None:
         self._turn()
         number = room.generation.number
         self.take(VotesCounted(generation=number, votes=tuple(room.votes.values())))
@@ -262,7 +257,7 @@ class VirtualWorker:
             ),
         )
 
-    def saw_failure(self, room: Room, token: int) -> None:
+    def saw_failure(self, room: api.Room, token: int) -> None:
         if self.token != token or self.room is not room:
             return
         room.waiting.pop(self.number, None)
@@ -288,7 +283,7 @@ class VirtualWorker:
         assert self.room is not None
         self.room.contribute(self, "gradients", self.machine.step_count)
 
-    def gradients_completed(self, room: Room) -> None:
+    def gradients_completed(self, room: api.Room) -> None:
         self._complete()
 
     def _complete(self) -> None:
@@ -364,7 +359,7 @@ class VirtualWorker:
         self.content, self.gradients, self.torn = None, None, True
         self.take(CopyStarted())
 
-    def copy_completed(self, source: VirtualWorker) -> None:
+    def copy_completed(self, source: api.Worker) -> None:
         self._turn()
         self.content, self.torn, self.shard = source.content, source.torn, source.shard
         self.cluster.tell(f"w{self.number} holds verified state from w{source.number}")
