@@ -1,1 +1,3 @@
-"""The shell of one job: hears the agents, asks the core, writes the ledger, carries out the decisions."""
+"""The job controller: receives agent events, runs the core state machine, writes the ledger and executes
+actions.
+"""

@@ -1,11 +1,7 @@
-"""The controller: receive an event, step the machine, carry out its actions in order. It decides nothing.
+"""The controller's event loop: receive an event, step the state machine and execute its actions in order.
 
-One task steps the machine; everything else (agents, API, signals) only puts events into its queue. An
-entry of the ledger is on the disk before the actions that follow it are carried out.
-
-What the controller's shell needs of the machine that decides: `keepstep.core.job.machine.JobMachine`, or a test's own.
-
-Who has asked for something, and waits until it is in the ledger: an answer before that could be lost with the controller.
+All decisions are made by `keepstep.core.job.machine.JobMachine`. A single task steps it; agents, the API and
+signal handlers only queue events. A ledger entry is durable before the actions that follow it are executed.
 """
 
 from __future__ import annotations
@@ -51,7 +47,9 @@ from keepstep.wire.messages import AgentHello, Answer, JobSpec
 
 
 class Machine(Protocol):
-    """What the shell needs of `keepstep.core.job.machine.JobMachine`."""
+    """The part of `keepstep.core.job.machine.JobMachine` that the controller uses. Tests substitute their
+    own.
+    """
 
     def step(self, event: evt.Event, now_s: float) -> list[act.Action]: ...
 
@@ -68,29 +66,34 @@ class Machine(Protocol):
     def to_give_back(self) -> list[act.ReturnMachine]: ...
 
 
-ACCEPT_S = 20.0  # a slow disk under the ledger
+ACCEPT_S = 20.0  # allows for a slow ledger disk
 
 
 class Asked:
-    """Requests on their way through the controller's loop."""
+    """Delays API responses until the request is persisted. An earlier response could be lost in a controller
+    crash.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Event] = {}
 
     async def carried_out(self, event: Request, put: Callable[[Request], None]) -> str | None:
-        """Put it into the loop and wait for it; a line when it does not come that far in time."""
+        """Queue a request and wait until it is processed. Return an error message on timeout."""
         done = self._waiting[id(event)] = asyncio.Event()
         put(event)
         try:
             await asyncio.wait_for(done.wait(), ACCEPT_S)
         except TimeoutError:
-            return f"the controller did not get to it within {ACCEPT_S:.0f} s: see `keepstep status`, then ask again"
+            return (
+                f"the controller did not process the request within {ACCEPT_S:.0f} s: check `keepstep "
+                "status`, then retry"
+            )
         finally:
             del self._waiting[id(event)]
         return None
 
     def over(self, event: object) -> None:
-        """An event, whosever it is, has been carried out."""
+        """Wake the caller that waits for this event, if there is one."""
         if (done := self._waiting.get(id(event))) is not None:
             done.set()
 
@@ -98,17 +101,19 @@ class Asked:
 log = logging.getLogger("keepstep.controller")
 
 MAX_WAITING_EVENTS = 10_000
-YIELD_AFTER = 32  # events without a pause
+YIELD_AFTER = 32  # consecutive events
 INQUIRY_TIMEOUT_S = 4.0
-SUPERSEDED = 75  # sysexits.h: try elsewhere
+SUPERSEDED = 75  # EX_TEMPFAIL in sysexits.h
 
 
 class Controller:
-    """One job's controller. `run` returns the job's exit code.
+    """The controller of one job. `run` returns the job's exit code.
 
-    `say(text, level)` shows one line to people. `heartbeat_timeout_s`: an agent that says nothing for so long
-    is silent. `outlived`: should this controller break, agents and training go on without it, and another one
-    takes up the ledger; otherwise everything ends with it.
+    Args:
+        say: Called as `say(text, level)` to log a line for the user.
+        heartbeat_timeout_s: Time without a message after which an agent is reported as missing heartbeats.
+        outlived: Whether agents and training continue if this controller crashes, so that another
+            controller can resume from the ledger. Otherwise the job ends with the controller.
     """
 
     def __init__(
@@ -132,7 +137,9 @@ class Controller:
         self._outlived, self._abandoned = outlived, False
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
         self._in_a_row = 0
-        self._own_events: collections.deque[evt.Event] = collections.deque()  # of the machine's task itself
+        self._own_events: collections.deque[evt.Event] = (
+            collections.deque()
+        )  # raised by the event loop task itself
         self._links: dict[str, AgentLink] = {}
         self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
         self._asked = Asked()
@@ -151,7 +158,7 @@ class Controller:
             agents=self._agents,
         )
         self._end: act.EndJob | None = None
-        self.lending: Lending | None = None  # of machines, where there is a lender
+        self.lending: Lending | None = None  # set if preemption is configured
         self._measurements: set[asyncio.Task[None]] = set()
         self._farewell = Farewell(self._links, machine.away)
         self._ask_all = partial(ask_all, self._links)
@@ -177,34 +184,38 @@ class Controller:
         self._started_s = entries[0].time_s if entries else time.time()
 
     def _recall(self, kind: str, body: Mapping[str, Any], time_s: float) -> None:
-        """One entry of an earlier controller."""
+        """Replay one ledger entry written by a previous controller."""
         self.incidents.add(kind, body, time_s)
         self._inquiries.resume(kind, body)
         if kind == "note" and body.get("about") == "worker":
             self._places[int(body["worker"])] = (str(body["node"]), int(body["slot"]))
 
-    # ---- what others may call ---------------------------------------------------------------------
+    # ---- public interface -------------------------------------------------------------------------
 
     def status(self, most: int | None = None) -> dict[str, Any]:
-        """The job as people see it (see `view.live_status`). `most`: of many ranks only some that stand apart."""
+        """Return the job status (see `live_status`). If `most` is set, list at most that many ranks, outliers
+        first.
+        """
         picture = self._machine.snapshot(most)
         shown = live_status(picture, self.incidents, mode=self.spec.mode, started_s=self._started_s)
         return {**shown, "deputies": list(self.deputies.council.deputies)}
 
     def replicas(self) -> dict[str, Any]:
-        """Which bytes of the state have how many live twins, and where (see `keepstep.core.replicas.table`)."""
+        """Return the number and location of live replicas for each part of the state."""
         return {"job": self.spec.job, **self._machine.replicas()}
 
     def _agents(self) -> tuple[int, int]:
-        """How many are connected, and how often one was late."""
+        """Return the number of connected agents and the total count of late heartbeats."""
         return len(self.nodes), sum(link.late for link in self._links.values())
 
     def slot_of(self, worker: int) -> int | None:
-        """The slot that a worker was started on."""
+        """Return the slot on which a worker was started."""
         return self._places.get(worker, (None, None))[1]
 
     def request_stop(self, signal_name: str = "", *, hard: bool = False, refusal: str = "") -> None:
-        """End the job in order; `hard` (or a second request while it ends): at once. See `StopRequested`."""
+        """Stop the job gracefully, or immediately if `hard` is set or it is already stopping. See
+        `StopRequested`.
+        """
         if hard:
             self._farewell.hard.set()
         if self._end is not None:
@@ -213,19 +224,19 @@ class Controller:
         self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal))
 
     async def request(self, event: Request) -> str | None:
-        """What people ask for, in the ledger on return. The reason, in one line, when it cannot be done."""
+        """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""
         return self._machine.refusal(event) or await self._asked.carried_out(event, self._put)
 
     def report(self, event: PreemptionEvent) -> None:
-        """What came of an order to a lender of machines."""
+        """Queue the result of a preemption action."""
         self._put(event)
 
     def lose_agent(self, node: str, reason: str, since_s: float | None = None) -> None:
-        """An embedded agent is known to have ended, long ago perhaps: no sense in waiting for its return."""
+        """Report that an embedded agent has exited, possibly long ago, so that the job does not wait for it."""
         self._put(evt.AgentLost(node=node, reason=reason, first_evidence_s=since_s))
 
     async def ask(self, node: str, what: str, about: Mapping[str, Any], timeout_s: float) -> Answer:
-        """Ask one node's agent something that people want to see. Never raises: see `Answer.ok`."""
+        """Send a request to one node's agent. Never raises; check `Answer.ok`."""
         return (await self._ask_all((node,), what, about, timeout_s))[0]
 
     def require_node(self, node: str) -> None:
@@ -235,18 +246,18 @@ class Controller:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The nodes whose agents are connected now."""
+        """The nodes whose agents are currently connected."""
         return tuple(node for node, link in self._links.items() if link.connected)
 
     async def serve_agent(self, socket: WebSocket) -> None:
-        """The WebSocket `/agent`, for as long as one agent stays connected."""
+        """Handle one agent's WebSocket connection to `/agent`."""
         hello = await wire_side.greet(socket, self.token)
         if hello is None:
             return
         if self._end is None and not await self._admission.admits(hello, self._links.get(hello.node), socket):
             return
         too_late = self._abandoned or hello.node not in self._farewell.awaited()
-        if self._end is not None and too_late:  # perhaps since a moment ago
+        if self._end is not None and too_late:  # the job may have ended during admission
             await wire_side.refuse(socket, *(wire_side.LATER if self._abandoned else wire_side.OVER))
             return
         link = self._admit(hello)
@@ -257,13 +268,13 @@ class Controller:
             await self._events.put(wire_side.joined(hello))
             left = await wire_side.converse(socket, link, self._heartbeats.welcome(link), self._hear)
         finally:
-            if link.connection == connection:  # else a newer one has been admitted
+            if link.connection == connection:  # otherwise a newer connection has replaced it
                 self._left(link, left)
 
-    # ---- the loop ---------------------------------------------------------------------------------
+    # ---- event loop -------------------------------------------------------------------------------
 
     async def run(self) -> int:
-        """Step the machine until it ends the job, then see the agents off. Returns the exit code."""
+        """Step the state machine until the job ends, then shut down the agents. Return the exit code."""
         tasks = [asyncio.create_task(one.run()) for one in (self._heartbeats, self.deputies)]
         try:
             if self._resumed:
@@ -272,17 +283,17 @@ class Controller:
             while self._end is None:
                 event = await self._next_event()
                 if isinstance(event, act.Persist):
-                    await self._books.write([event])  # a note of ours, not the machine's affair
+                    await self._books.write([event])  # a controller note, which bypasses the state machine
                 else:
                     await self._step(event)
             return self._end.exit_code
         except Superseded as reason:
             self._end, self._abandoned = act.EndJob(exit_code=SUPERSEDED, reason=str(reason)), True
-            self._say(f"{reason}: this one ends", "error")
+            self._say(f"{reason}: this controller is exiting", "error")
             self._farewell.hard.set()
             return SUPERSEDED
         except Exception:
-            log.exception("the controller is broken")
+            log.exception("internal error in the controller")
             self._end, self._abandoned = BROKEN, self._outlived
             self._say(last_words(self._outlived), "error")
             if not self._outlived:
@@ -306,10 +317,10 @@ class Controller:
     async def _next_event(self) -> evt.Event | act.Persist:
         if self._own_events:
             return self._own_events.popleft()
-        if not self._events.empty():  # every event lets the machine see what is due as well
+        if not self._events.empty():  # the state machine checks its deadlines on every event
             self._in_a_row += 1
             if self._in_a_row % YIELD_AFTER == 0:
-                await asyncio.sleep(0)  # whoever reads and sends has a turn
+                await asyncio.sleep(0)  # let the network tasks run
             return self._events.get_nowait()
         now_s = time.monotonic()
         deadline_s = self._machine.next_deadline_s(now_s)
@@ -334,7 +345,7 @@ class Controller:
         self._asked.over(event)
 
     async def _carry_out(self, actions: Sequence[act.Action]) -> None:
-        """In order. Entries that stand side by side reach the disk with one write."""
+        """Execute actions in order. Consecutive ledger entries are written in one transaction."""
         entries: list[act.Persist] = []
         for action in actions:
             if isinstance(action, act.Persist):
@@ -382,7 +393,7 @@ class Controller:
             case act.EndJob():
                 self._end = action
             case act.Persist():
-                raise AssertionError("entries are written by the bookkeeping")
+                raise AssertionError("Persist actions are handled by the ledger writer")
 
     # ---- the ledger -------------------------------------------------------------------------------
 
@@ -390,11 +401,11 @@ class Controller:
         self._own_events.append(evt.PersistFailed(reason=reason))
 
     def note(self, body: dict[str, Any]) -> None:
-        """Have the machine's task write a note, between two of its steps."""
+        """Queue a ledger note, to be written between two steps of the state machine."""
         self._put(act.Persist(kind="note", body=body))
 
     async def _finish_inquiries(self) -> None:
-        """Evidence of an incident with which the job ends is gathered, and all brought here, while the agents are there."""
+        """Finish collecting diagnostics and logs while the agents are still connected."""
         if not self._farewell.hard.is_set():
             await self._inquiries.finish(INQUIRY_TIMEOUT_S)
         left = [self._events.get_nowait() for _ in range(self._events.qsize())]
@@ -402,7 +413,7 @@ class Controller:
         await self._bringing.bring(self.nodes, self.incidents.all(), self._places, self._farewell.hard)
 
     async def _measure(self, action: act.MeasureLink) -> None:
-        """A spare's node towards another one; what comes of it is an event like any other."""
+        """Measure the link from a spare's node to another node, and queue the result as an event."""
         await self._events.put(await link_measured(self, action))
 
     # ---- agents -----------------------------------------------------------------------------------
@@ -418,12 +429,12 @@ class Controller:
             self._places.setdefault(worker, (hello.node, -1))
         link = self._links.setdefault(hello.node, AgentLink(hello.node))
         link.pid = hello.pid
-        link.forget_unsent()  # the machine says again what counts, once it hears that the agent is back
+        link.forget_unsent()  # the state machine resends what is needed when it processes AgentJoined
         self._farewell.came(hello.node)
         return link
 
     def _left(self, link: AgentLink, farewell: str | None) -> None:
-        """An agent's connection ended. Its workers live on, so it is given time to come back, unless it said farewell."""
+        """Handle a closed connection. The agent gets time to reconnect, unless it said that it is leaving."""
         self._farewell.left(link.node)
         if link.connected or self._end is not None:
             return
@@ -431,7 +442,7 @@ class Controller:
             self.deputies.left(link.node)
             self.lose_agent(link.node, f"its agent has left ({farewell})")
             return
-        self._put(evt.AgentDisconnected(node=link.node, reason="its connection ended"))
+        self._put(evt.AgentDisconnected(node=link.node, reason="the agent's connection closed"))
 
     def _put(self, event: evt.Event | act.Persist) -> None:
         with contextlib.suppress(asyncio.QueueFull):
@@ -440,7 +451,7 @@ class Controller:
     def _send(self, node: str, message: object) -> None:
         link = self._links.get(node)
         if link is None:
-            log.warning("no agent of node %r for %s", node, type(message).__name__)
+            log.warning("no agent on node %r to receive %s", node, type(message).__name__)
             return
         if link.muted:
             return
@@ -448,5 +459,5 @@ class Controller:
         link.send(message)
         if link.overflowed and not overflowed:
             self._own_events.append(
-                evt.AgentLost(node=node, reason=f"agent of {node} takes no messages any more")
+                evt.AgentLost(node=node, reason=f"the agent of {node} has stopped reading messages")
             )

@@ -1,7 +1,9 @@
-"""Copies of the ledger on other nodes, so that one of them can go on as the controller when this machine is lost.
+"""Replicates the ledger to followers on other nodes, so that one of them can take over if this machine is
+lost.
 
-Who becomes a deputy and when an entry is settled is decided in `keepstep.core.failover.election`; here it is brought to them. A
-decision is carried out only once its entry is settled.
+`keepstep.core.failover.election` chooses the followers and decides when an entry is committed; this module
+does the I/O. An action is executed only after its entry is committed. Ledger notes and status JSON call
+followers "deputies" and voters "seats".
 """
 
 from __future__ import annotations
@@ -25,26 +27,29 @@ from keepstep.wire.codec import as_json, decode
 from keepstep.wire.messages import AgentHello, Answer
 
 LOOK_S = 0.5
-GONE_S = 5.0  # a deputy that has been away for so long loses its seat
+GONE_S = 5.0  # a follower that lags or is unreachable for this long is removed
 ANSWER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
 SAY_AFTER_S = 5.0
-FULL_S = 60.0  # a node whose disk was full is asked again after so long
-GIVE_UP_S = 600.0  # as long as a node goes on without a controller
-AT_ONCE = 500  # entries of one order
-REMEMBERED = 2000  # entries at hand; older ones are read from the disk
+FULL_S = 60.0  # time before retrying a node whose disk was full
+GIVE_UP_S = 600.0  # matches how long a node continues without a controller
+AT_ONCE = 500  # entries per AppendEntries request
+REMEMBERED = 2000  # entries cached in memory; older ones are read from disk
 
-SILENT_S, MISSED = 0.75, 2  # a node is asked nothing that was not heard for so long, or so many heartbeats
+SILENT_S, MISSED = (
+    0.75,
+    2,
+)  # pause replication to a node after this many seconds or heartbeats without a message
 
 Ask = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Coroutine[Any, Any, list[Answer]]]
 
 
-class Superseded(KeepstepError):  # noqa: N818 - an outcome, not a mistake
-    """Another controller has taken this one's place, or has had every reason to."""
+class Superseded(KeepstepError):  # noqa: N818
+    """Another controller has taken over, or may have."""
 
 
 class Link(Protocol):
-    """What is known of the connection to a node's agent: see `AgentLink`."""
+    """The part of `AgentLink` that replication uses."""
 
     heartbeat_s: float
 
@@ -57,7 +62,7 @@ class Link(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """A node whose agent could be a deputy. `place`: what it shares with others that fail with it."""
+    """A candidate follower. `place` is its failure domain: zone and rack."""
 
     peer: str
     place: tuple[str, ...]
@@ -65,9 +70,10 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Succession:
-    """How a job goes on without its controller's machine: who has a seat, and what another controller needs.
+    """Failover configuration.
 
-    `kit`: that, beyond the ledger. `after_s`: how long the controller may be away before one takes its place.
+    `kit` is the state that a new controller needs in addition to the ledger. `after_s` is how long the
+    controller may be unreachable before a follower takes over.
     """
 
     council: Council
@@ -76,9 +82,9 @@ class Succession:
 
 
 class Deputies:
-    """The deputies of one controller; without a `succession` it has none.
+    """Manages a controller's followers. There are none if `succession` is None.
 
-    `ask`: as `questions.ask_all`; `note(body)` writes a note into the ledger.
+    `ask` behaves like `rpc.ask_all`. `note(body)` writes a ledger note.
     """
 
     def __init__(
@@ -98,20 +104,22 @@ class Deputies:
         self._nodes: dict[str, Node] = {}
         self._generation: Generation | None = None
         self._world: set[str] = set()  # nodes with ranks
-        self._unfit_until_s: dict[str, float] = {}  # nodes on which no controller could be started
-        self._here_s: dict[str, float] = {}  # when a deputy last held everything, or was given its seat
+        self._unfit_until_s: dict[str, float] = {}  # nodes that could not start a controller
+        self._here_s: dict[str, float] = {}  # when each follower was last up to date, or was added
         self._recent: deque[Entry] = deque(maxlen=REMEMBERED)
         self._first = ""
         self._changed = asyncio.Condition()
         self._bringing: dict[str, asyncio.Task[None]] = {}
         self._released = asyncio.Event()
         self._told: tuple[str, ...] | None = None
-        self._inherited = self.council.deputies  # what an earlier controller has told
+        self._inherited = self.council.deputies  # already logged by a previous controller
 
-    # ---- what the controller says -----------------------------------------------------------------
+    # ---- called by the controller -----------------------------------------------------------------
 
     def met(self, hello: AgentHello, scope: Mapping[str, Any]) -> None:
-        """An agent was admitted. On our own machine it could not help: `scope` tells where it was heard."""
+        """Register an admitted agent as a candidate, unless it runs on the controller's machine (see
+        `scope`).
+        """
         host = str((scope.get("server") or ("",))[0])
         if hello.peer.rpartition(":")[0].strip("[]") in ("", host) or hello.pid == os.getpid():
             return
@@ -120,25 +128,29 @@ class Deputies:
         self._unfit_until_s.pop(hello.node, None)
 
     def announced(self, generation: Generation, places: Mapping[int, tuple[str, int]]) -> None:
-        """Where ranks are played now. `places`: worker -> node, slot."""
-        if generation is self._generation:  # told to each of thousands that join
+        """Record which nodes run ranks. `places` maps each worker to its node and slot."""
+        if generation is self._generation:  # repeated for every agent that joins
             return
         self._generation = generation
         self._world = {places[worker][0] for worker in generation.ranks if worker in places}
 
     def left(self, node: str) -> None:
-        """An agent has said farewell."""
+        """Remove an agent that has left permanently."""
         self._nodes.pop(node, None)
         self._here_s[node] = float("-inf")
 
     def wrote(self, entries: Sequence[Entry]) -> None:
-        """These are on our own disk. A change of seats counts from the moment in which it is written."""
+        """Record entries that are on the local disk. A membership change takes effect as soon as it is
+        written.
+        """
         self._recent.extend(entries)
         for entry in entries:
             take_seats(self.council, entry)
 
     async def settle(self) -> None:
-        """Wait until no later controller can lack what is written. Raises Superseded."""
+        """Wait until all written entries are committed, so that any later controller has them. Raises
+        `Superseded`.
+        """
         if not self.council.deputies or self._released.is_set():
             return
         length, began_s, said = self._ledger.tip[0], time.monotonic(), False
@@ -146,17 +158,17 @@ class Deputies:
             self._changed.notify_all()
             while not (self.council.settled(length) or self._released.is_set()):
                 if self.council.superseded:
-                    raise Superseded("another node's controller has taken this one's place")
+                    raise Superseded("a controller on another node has taken over")
                 await self._change_within(RETRY_S)
                 waited_s = time.monotonic() - began_s
                 if waited_s > SAY_AFTER_S and not said:
                     said = True
-                    self._say(f"nothing can be decided until {self._missing(length)} answers again", "error")
+                    self._say(f"cannot commit decisions until {self._missing(length)} responds", "error")
                 if waited_s > GIVE_UP_S:
-                    raise Superseded(f"this controller was cut off from its deputies for {GIVE_UP_S:.0f} s")
+                    raise Superseded(f"this controller could not reach its followers for {GIVE_UP_S:.0f} s")
 
     async def _change_within(self, limit_s: float) -> None:
-        """With `_changed` in hand: something was written or answered, or the time is over."""
+        """Wait up to `limit_s` for a write or a reply. The caller must hold `_changed`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self._changed.wait()
@@ -166,23 +178,23 @@ class Deputies:
         return one_of([one for one in self.council.deputies if held.get(one, -1) < length])
 
     def supersede(self, url: str) -> None:
-        """Another controller leads the job: have ours end."""
+        """Make this controller exit because another one now leads the job."""
         self.council.superseded = True
-        self._note({"text": f"the job's controller is at {url} now"})
+        self._note({"text": f"the job's controller is now at {url}"})
 
     def release(self) -> None:
-        """The job ends: nobody has to go on with it."""
+        """Stop waiting for commits: the job is ending and needs no failover."""
         self._released.set()
 
-    # ---- seats ------------------------------------------------------------------------------------
+    # ---- membership -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled: bring the ledger to the deputies, and see that there are some."""
+        """Replicate the ledger and maintain the set of followers until cancelled."""
         if self._succession is None:
             return
         began_s, council = time.monotonic(), self.council
         began_with = self._ledger.tip[0]
-        if began_with:  # a controller changes seats only after an entry of its own is settled
+        if began_with:  # a new leader may change membership only after it has committed an entry of its own
             self._note({"about": "controller", "seat": council.seat, "term": council.term})
         try:
             while not self._released.is_set():
@@ -209,7 +221,7 @@ class Deputies:
                 self._tell()
             return
         for newcomer in {*seats} - {*self.council.seats}:
-            # The whole ledger first: a seat that holds nothing would make others wait.
+            # Catch the node up first. A voter with an empty ledger would delay commits.
             self._bring_to(newcomer)
             if self.council.held.get(newcomer, -1) < self._ledger.tip[0]:
                 return
@@ -219,7 +231,7 @@ class Deputies:
         self._note({**about, "seats": addresses, "were": list(council.seats)})
 
     def _wanted(self, fit: Sequence[str]) -> list[str]:
-        """Those that are deputies, as far as possible, then nodes of different places."""
+        """Choose followers, preferring the current ones and then nodes in distinct failure domains."""
         places = {self._nodes[name].place: name for name in reversed(fit)}
         seated = [name for name in self.council.deputies if name in fit]
         order = list(dict.fromkeys([*seated, *places.values(), *fit]))
@@ -227,28 +239,29 @@ class Deputies:
         return best_deputies(playing, [name for name in order if name not in self._world])
 
     def _tell(self) -> None:
-        """When it has changed: what happens should this machine be lost."""
+        """Log whether failover is available, if that has changed."""
         deputies, told = self.council.deputies, self._told
         before = self._inherited if told is None else told
         self._told = deputies
         if len(deputies) > 1 and deputies != told:
-            self._say(f"should this controller be lost, {one_of(deputies)} goes on with the job", "info")
+            self._say(f"if this controller fails, {one_of(deputies)} will take over the job", "info")
         elif len(deputies) < 2 <= len(before):
             self._say(
-                "should this controller be lost, no other node can go on with the job any more", "warning"
+                "failover is no longer available: no other node can take over if this controller fails",
+                "warning",
             )
 
     def _connected(self, name: str) -> bool:
         return name in self._links and self._links[name].connected
 
-    # ---- copies -----------------------------------------------------------------------------------
+    # ---- replication ------------------------------------------------------------------------------
 
     def _bring_to(self, name: str) -> None:
         if name in self._nodes and (name not in self._bringing or self._bringing[name].done()):
             self._bringing[name] = asyncio.create_task(self._bring(name), name=f"ledger-to-{name}")
 
     async def _bring(self, name: str) -> None:
-        """Keep one deputy's copy whole, for as long as its agent is there."""
+        """Keep one follower's ledger up to date while its agent is connected."""
         assert self._succession is not None
         after, council = self._ledger.tip[0], self.council
         kit: Mapping[str, Any] | None = self._succession.kit
@@ -261,7 +274,8 @@ class Deputies:
                 continue
             link = self._links[name]
             if time.monotonic() - link.heard_s > max(SILENT_S, MISSED * link.heartbeat_s):
-                # What it does not acknowledge would stand before the word that it has been replaced.
+                # Unacknowledged data would be queued ahead of the message that tells the node it was
+                # replaced.
                 await asyncio.sleep(RETRY_S)
                 continue
             entries, before = await self._behind(after)
@@ -275,7 +289,7 @@ class Deputies:
             }
             answer = (await self._ask((name,), "keep_ledger", about, ANSWER_TIMEOUT_S))[0]
             kept = _kept(answer)
-            kit = None if answer.ok else self._succession.kit  # it is long, and always the same
+            kit = None if answer.ok else self._succession.kit  # large and constant, so send it only once
             if kept is None:
                 if name not in council.seats:
                     self._unfit_until_s[name] = math.inf
@@ -288,7 +302,7 @@ class Deputies:
             if not kept.written:
                 self._unfit_until_s[name] = time.monotonic() + FULL_S
                 if name not in council.seats:
-                    council.held.pop(name, None)  # before it has a seat it is asked again
+                    council.held.pop(name, None)  # it must catch up again before it becomes a voter
                     return
             after = kept.length if kept.ok or await self._is_ours(kept) else 0
 
@@ -304,7 +318,7 @@ class Deputies:
         )
 
     def addresses(self) -> dict[str, str]:
-        """Where the agents of the deputies listen."""
+        """Return the peer address of each follower."""
         return {seat: self._nodes[seat].peer for seat in self.council.deputies if seat in self._nodes}
 
     async def _is_ours(self, kept: AppendEntriesReply) -> bool:
@@ -313,7 +327,7 @@ class Deputies:
         return (await self._behind(kept.length))[1] == kept.head
 
     async def _behind(self, after: int) -> tuple[list[Entry], str]:
-        """The entries behind the first `after`, not too many at once, and the hash of the one before them."""
+        """Return a batch of the entries after sequence `after`, and the hash of the entry before them."""
         since = max(after, 1)
         if self._recent and self._recent[0].sequence <= since:
             found = [entry for entry in self._recent if entry.sequence >= since]
@@ -323,18 +337,22 @@ class Deputies:
         return found[:AT_ONCE], before
 
     def _read(self, after: int) -> list[Entry]:
-        with LedgerReader(self._ledger.path) as reader:  # a connection of its own: ours may be writing
+        with LedgerReader(self._ledger.path) as reader:  # a separate connection, because ours may be writing
             return reader.entries(after)[: AT_ONCE + 1]
 
 
 def one_of(names: Sequence[str]) -> str:
-    """ "a, b or c"."""
+    """Format names as "a, b or c"."""
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
 def take_seats(council: Council, entry: Entry) -> bool:
-    """Change the seats if this entry says so. One that changes others than there are came too late, and is void."""
-    if entry.kind != "note" or '"about":"deputies"' not in entry.body:  # most are long, and not worth parsing
+    """Apply a membership change entry and return True. Ignore other entries, and changes based on a stale
+    membership.
+    """
+    if (
+        entry.kind != "note" or '"about":"deputies"' not in entry.body
+    ):  # avoid parsing other entries, which can be large
         return False
     body = entry.value()
     if {*body["were"]} != {*council.seats}:
@@ -344,7 +362,7 @@ def take_seats(council: Council, entry: Entry) -> bool:
 
 
 def _kept(answer: Answer) -> AppendEntriesReply | None:
-    """None when there is no answer that could be one."""
+    """Decode a follower's reply, or return None if it is missing or invalid."""
     with contextlib.suppress(WireError):
         if answer.ok and isinstance(found := decode(answer.data), AppendEntriesReply):
             return found

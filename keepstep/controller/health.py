@@ -1,6 +1,7 @@
-"""The newest readings of every node's health, what the policy makes of them, and which the machine is to judge.
+"""Stores each node's latest health readings, and selects the signals that the policy must evaluate.
 
-Bounded. A reading that is fine is shown and goes no further, unless a rule speaks of it or it was not fine before.
+Storage is bounded. A healthy reading is only displayed, unless a rule matches it or the previous reading was
+unhealthy.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class _Reading:
 
 
 class HealthDesk:
-    """`snapshot`: the machine's picture of the job; `put`: gives the machine a signal to judge."""
+    """The latest health readings. `snapshot()` returns the job's snapshot; `put` sends a signal to the state
+    machine.
+    """
 
     def __init__(
         self, policy: Policy, snapshot: Callable[[], Mapping[str, Any]], put: Callable[[SignalSeen], None]
@@ -44,20 +47,22 @@ class HealthDesk:
         self._stragglers = Stragglers()
 
     def post(self, signal: SignalSeen) -> None:
-        """A signal that somebody posted. Raises WireError."""
+        """Handle a signal posted through the API. Raises WireError if it is invalid."""
         slots = {one["node"]: one["slots"] for one in self._snapshot()["nodes"]}.get(signal.node)
         if signal.slot is not None and slots is not None and signal.slot >= slots:
-            raise WireError(f"{signal.node} has no slot {signal.slot}: there are {slots}, the first is 0")
+            raise WireError(f"{signal.node} has no slot {signal.slot}: it has {slots} slots, numbered from 0")
         for counts in self.note(signal.node, [signal]):
             self._put(counts)
 
     def hear(self, node: str, seen: HealthSeen) -> list[SignalSeen]:
-        """What an agent says; returns what is to be judged. Raises WireError for what `node` may not send."""
+        """Handle an agent's report and return the signals to evaluate. Raises WireError if one is invalid for
+        `node`.
+        """
         compared = self._stragglers.compare(node, seen.timed, time.monotonic()) if seen.timed else ()
         return self.note(node, (*seen.signals, *compared))
 
     def note(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
-        """Keep them; returns those to be judged. Raises WireError for one that `node` may not send."""
+        """Store signals and return those to evaluate. Raises WireError if one is invalid for `node`."""
         found = list(signals)
         for signal in found:
             _check(node, signal)
@@ -71,7 +76,7 @@ class HealthDesk:
                 and signal.whose != OTHERS
                 and (signal.severity != "info" or self._has_rule(signal))
             )
-            # One that is fine again ends what the policy counts of it.
+            # The policy also needs the first healthy reading, to reset its counters.
             if judged or (before is not None and before.judged):
                 counting.append(signal)
             count = 1 if before is None else before.count + 1
@@ -81,11 +86,13 @@ class HealthDesk:
         return counting
 
     def _has_rule(self, signal: SignalSeen) -> bool:
-        """Whether a rule counts a reading that is fine: asked of thousands each second, hence by kind."""
+        """Return whether a rule matches a healthy reading. Rules are indexed by kind: this runs thousands of
+        times a second.
+        """
         return any(rule.matches(signal) for rule in self._of_kind.get(signal.kind, self._of_any_kind))
 
     def report(self) -> dict[str, Any]:
-        """What GET /api/health answers: every node with its readings, the loudest first."""
+        """Build the response to GET /api/health: every node with its readings, most severe first."""
         picture = self._snapshot()
         slots = {one["node"]: one["slots"] for one in picture["nodes"]}
         decisions = {(one["node"], one["slot"]): decided(one) for one in picture["verdicts"]}
@@ -129,14 +136,14 @@ class HealthDesk:
 
 def _check(node: str, signal: SignalSeen) -> None:
     if signal.node != node:
-        raise WireError(f"{node} speaks for {signal.node[:64]}")
+        raise WireError(f"{node} reported on behalf of {signal.node[:64]}")
     if signal.severity not in SEVERITIES:
-        raise WireError(f"a signal of {node} is of severity {signal.severity[:64]!r}")
+        raise WireError(f"a signal from {node} has unknown severity {signal.severity[:64]!r}")
     if signal.whose not in ("", OTHERS, UNKNOWN):
-        raise WireError(f"a signal of {node} is about a device of {signal.whose[:64]!r}")
+        raise WireError(f"a signal from {node} has unknown device owner {signal.whose[:64]!r}")
     if signal.slot is not None and not 0 <= signal.slot < 1 << 16:
-        raise WireError(f"a signal of {node} names slot {signal.slot}")
+        raise WireError(f"a signal from {node} has invalid slot {signal.slot}")
     if not math.isfinite(signal.age_s) or any(
         len(text) > MAX_TEXT for text in (signal.source, signal.kind, signal.device, signal.detail)
     ):
-        raise WireError(f"a signal of {node} is out of bounds")
+        raise WireError(f"a signal from {node} has a non-finite age or a field that is too long")

@@ -1,7 +1,7 @@
-"""What Prometheus reads of a job, at GET /metrics: made from the controller's picture when it is asked for.
+"""The controller's Prometheus metrics, computed from the job's snapshot on each GET /metrics.
 
-No series names a rank or a worker: a job of 2,000 ranks has as many series here as one of 2 (the agents tell of
-workers). Names, units and what to do with them: docs/metrics.md.
+No series is labeled by rank or worker, so cardinality does not depend on job size; the agents export
+per-worker metrics. See docs/metrics.md.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STEP_BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.
 
 
 class Meter:
-    """Counts what no picture of one moment shows. Fed by the controller's loop, event by event."""
+    """Counters that cannot be derived from a snapshot. The controller updates them on every event."""
 
     def __init__(self) -> None:
         self.steps_committed = 0
@@ -50,11 +50,11 @@ class Meter:
         self._published_s: float | None = None
 
     def saw(self, event: evt.Event, actions: Iterable[act.Action], now_s: float) -> None:
-        """Progress tells how many steps were committed since the last, and how long each took on average."""
+        """Update the committed step count and the step time histogram from progress events."""
         if isinstance(event, evt.Progressed | evt.NodeProgressed):
             self._progressed(event.published, now_s)
         elif any(isinstance(action, act.Announce) and action.generation.fresh for action in actions):
-            self._published, self._published_s = 0, None  # the world starts again
+            self._published, self._published_s = 0, None  # the job restarts
 
     def _progressed(self, published: int, now_s: float) -> None:
         steps = published - self._published
@@ -69,7 +69,7 @@ class Meter:
 
 
 class JobMetrics:
-    """The text of /metrics. `picture` gives the machine's snapshot, `others` metrics of other parts."""
+    """Renders /metrics. `snapshot()` returns the state machine's snapshot."""
 
     def __init__(
         self,
@@ -91,11 +91,11 @@ class JobMetrics:
         self._registry.register(_Collected(self.families))
 
     def text(self) -> bytes:
-        """The exposition, as Prometheus reads it."""
+        """Return the metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def families(self) -> Iterator[Metric]:
-        """Every metric of the controller."""
+        """Yield all metric families."""
         picture = self._picture()
         yield from self._of_job(picture)
         yield from self._of_steps(picture)
@@ -105,43 +105,43 @@ class JobMetrics:
 
     def _of_job(self, picture: Mapping[str, Any]) -> Iterator[Metric]:
         info = GaugeMetricFamily(
-            "keepstep_job_info", "Always 1; the labels tell the job.", labels=["name", "mode", "version"]
+            "keepstep_job_info", "Always 1; the labels identify the job.", labels=["name", "mode", "version"]
         )
         info.add_metric([self._job, self._mode, __version__], 1)
         yield info
         state = GaugeMetricFamily(
-            "keepstep_job_state", "1 for the state that the job is in, else 0.", labels=["state"]
+            "keepstep_job_state", "1 for the job's current state, 0 for the others.", labels=["state"]
         )
         for name in JOB_STATES:
             state.add_metric([name], picture["state"] == name)
         yield state
-        yield GaugeMetricFamily("keepstep_world_size", "Ranks of the job.", picture["world_size"])
+        yield GaugeMetricFamily("keepstep_world_size", "Number of ranks in the job.", picture["world_size"])
         number = picture["generation"]
         yield GaugeMetricFamily(
             "keepstep_generation",
-            "Number of the newest map of ranks to workers; -1 before the first.",
+            "Latest generation (assignment of ranks to workers); -1 before the first.",
             -1 if number is None else number,
         )
         shield, observe = picture["protection"], str(int(picture["observe"]))
         protection = GaugeMetricFamily(
             "keepstep_protection",
-            "1 while a failure of any rank would be repaired, else 0.",
+            "1 if the job can recover from the failure of any rank, else 0.",
             labels=["observe"],
         )
         protection.add_metric([observe], int(shield["on"]))
         yield protection
         bare = 0 if shield["on"] else len(shield["ranks"]) or picture["world_size"]
-        yield GaugeMetricFamily("keepstep_unprotected_ranks", "Ranks whose death would end the job.", bare)
+        yield GaugeMetricFamily("keepstep_unprotected_ranks", "Ranks whose failure would end the job.", bare)
         yield GaugeMetricFamily(
             "keepstep_unkept_ranks",
-            "Ranks whose records no other node keeps, though one should.",
+            "Ranks whose per-rank state should have a backup on another node but does not.",
             len(picture["unkept_ranks"]),
         )
         waiting = picture["waiting"]
         waited_s = 0.0 if waiting is None else max(0.0, time.monotonic() - waiting["since_s"])
         yield GaugeMetricFamily(
             "keepstep_waiting_seconds",
-            "How long the job has waited for workers; 0 when it does not.",
+            "Time the job has been waiting for workers; 0 if it is not waiting.",
             waited_s,
         )
 
@@ -151,7 +151,7 @@ class JobMetrics:
             "keepstep_steps_committed", "Steps that all ranks have committed.", meter.steps_committed
         )
         yield GaugeMetricFamily(
-            "keepstep_step", "The newest step that all ranks are known to hold.", picture["published"]
+            "keepstep_step", "Latest step that all ranks are known to have committed.", picture["published"]
         )
         buckets, total = [], 0
         for bound, count in zip((*map(str, STEP_BUCKETS_S), "+Inf"), meter.step_counts, strict=True):
@@ -159,19 +159,23 @@ class JobMetrics:
             buckets.append((bound, total))
         yield HistogramMetricFamily(
             "keepstep_step_seconds",
-            "Time from one committed step to the next, averaged over a report of progress.",
+            "Time between committed steps, averaged per progress report.",
             buckets=buckets,
             sum_value=meter.step_seconds,
         )
 
     def _of_bookkeeping(self, picture: Mapping[str, Any]) -> Iterator[Metric]:
         connected, late = self._agents()
-        yield GaugeMetricFamily("keepstep_agents_connected", "Agents that are connected now.", connected)
+        yield GaugeMetricFamily(
+            "keepstep_agents_connected", "Agents that are currently connected.", connected
+        )
         yield CounterMetricFamily(
-            "keepstep_heartbeats_late", "Words of agents that came later than their heartbeats explain.", late
+            "keepstep_heartbeats_late",
+            "Heartbeats and other agent messages that arrived later than expected.",
+            late,
         )
         nodes = GaugeMetricFamily(
-            "keepstep_nodes", "Nodes by what the controller knows of their agents.", labels=["state"]
+            "keepstep_nodes", "Nodes by the connection state of their agent.", labels=["state"]
         )
         for name, count in {
             **dict.fromkeys(NODE_STATES, 0),
@@ -181,17 +185,17 @@ class JobMetrics:
         yield nodes
         ledger = self._ledger
         yield CounterMetricFamily(
-            "keepstep_ledger_entries", "Entries that were written to the ledger.", ledger.entries_written
+            "keepstep_ledger_entries", "Entries written to the ledger.", ledger.entries_written
         )
         yield SummaryMetricFamily(
             "keepstep_ledger_write_seconds",
-            "Time that writing the ledger took, one write for all entries that are due.",
+            "Duration of ledger writes. One write covers all pending entries.",
             count_value=ledger.writes,
             sum_value=ledger.write_seconds,
         )
         yield GaugeMetricFamily(
             "keepstep_ledger_lost",
-            "1 once the ledger could not be written, else 0.",
+            "1 once a ledger write has failed, else 0.",
             int(picture["ledger_lost"]),
         )
         yield CounterMetricFamily(
@@ -202,7 +206,7 @@ class JobMetrics:
         told = self.webhook()
         calls = CounterMetricFamily(
             "keepstep_webhook_calls",
-            "Messages about incidents to the webhook, by how they ended.",
+            "Webhook deliveries by outcome.",
             labels=["outcome"],
         )
         for outcome in ("delivered", "retried", "dropped"):
@@ -210,29 +214,27 @@ class JobMetrics:
         yield calls
         yield GaugeMetricFamily(
             "keepstep_webhook_waiting",
-            "Messages about incidents that wait to be delivered.",
+            "Webhook messages waiting for delivery.",
             told.get("waiting", 0),
         )
 
 
 def _of_workers(picture: Mapping[str, Any]) -> Iterator[Metric]:
     yield GaugeMetricFamily(
-        "keepstep_ranks_playing", "Ranks that a living worker plays.", picture["ranks_playing"]
+        "keepstep_ranks_playing", "Ranks that have a live worker.", picture["ranks_playing"]
     )
     found = Counter(row.get("readiness") or "starting" for row in picture["spares"])
-    spares = GaugeMetricFamily(
-        "keepstep_spares", "Workers without a rank, by how far they are.", labels=["readiness"]
-    )
+    spares = GaugeMetricFamily("keepstep_spares", "Spare workers by readiness.", labels=["readiness"])
     for name in READINESS:
         spares.add_metric([name], found.get(name, 0))
     yield spares
     yield GaugeMetricFamily(
-        "keepstep_spares_wanted", "Spares that the job was started with.", picture["spares_wanted"]
+        "keepstep_spares_wanted", "Configured number of spares.", picture["spares_wanted"]
     )
     yield GaugeMetricFamily("keepstep_slots_free", "Slots without a worker.", len(picture["free_slots"]))
     yield CounterMetricFamily(
         "keepstep_worker_restarts",
-        "Workers started for want of a spare, and restarts of the world.",
+        "Workers started because no spare was available, plus restarts of all workers.",
         picture["restarts"],
     )
 
@@ -242,7 +244,7 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
     counts = Counter((str(one.get("cause")), str(one.get("resolution"))) for one in closed)
     by_kind = CounterMetricFamily(
         "keepstep_incidents",
-        "Incidents that are over, by cause and resolution.",
+        "Closed incidents by cause and resolution.",
         labels=["cause", "resolution"],
     )
     for cause in CAUSES:
@@ -257,11 +259,13 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
     if still is not None:
         stalled_s += max(0.0, time.monotonic() - min(still["first_evidence_s"], still["opened_s"]))
     yield CounterMetricFamily(
-        "keepstep_stall_seconds", "Time in incidents, from the first evidence to the resumption.", stalled_s
+        "keepstep_stall_seconds",
+        "Time spent in incidents, from the first sign of failure until training resumed.",
+        stalled_s,
     )
     phases = SummaryMetricFamily(
         "keepstep_incident_phase_seconds",
-        "Time in each phase of the incidents that are over.",
+        "Time spent in each phase of closed incidents.",
         labels=["phase"],
     )
     for phase in PHASES:
@@ -269,19 +273,19 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
         phases.add_metric([phase], count_value=len(closed), sum_value=spent_s)
     yield phases
     for name, key, text in (
-        ("keepstep_steps_lost", "steps_lost", "Committed steps that incidents cost."),
-        ("keepstep_steps_recomputed", "steps_recomputed", "Steps that were computed again after incidents."),
-        ("keepstep_transfer_bytes", "transfer_bytes", "State that was copied to replacements."),
+        ("keepstep_steps_lost", "steps_lost", "Committed steps lost in incidents."),
+        ("keepstep_steps_recomputed", "steps_recomputed", "Steps recomputed after incidents."),
+        ("keepstep_transfer_bytes", "transfer_bytes", "Bytes of state copied to replacements."),
     ):
         yield CounterMetricFamily(name, text, sum(int(one.get(key) or 0) for one in closed))
     inexact = sum(one.get("bit_exact") is False for one in closed)
     yield CounterMetricFamily(
-        "keepstep_incidents_inexact", "Incidents after which training did not go on bit for bit.", inexact
+        "keepstep_incidents_inexact", "Incidents after which training did not resume bit-exactly.", inexact
     )
 
 
 class _Collected(Collector):
-    """prometheus-client's way to ask for families at each scrape."""
+    """Adapter that makes prometheus-client call `families` on each scrape."""
 
     def __init__(self, families: Callable[[], Iterator[Metric]]) -> None:
         self._families = families
@@ -290,5 +294,5 @@ class _Collected(Collector):
         yield from self._families()
 
     def describe(self) -> Iterator[Metric]:
-        """Nothing to check at registration: there may be no picture yet."""
+        """Yield nothing, so that registration does not collect before a snapshot exists."""
         yield from ()

@@ -1,6 +1,6 @@
-"""What the machine decides, written down: on our own disk, and on those of the deputies, before it is carried out.
+"""Writes the state machine's decisions to the local ledger and its followers before they are executed.
 
-A disk that takes nothing more costs the entries, never the job.
+If the disk is full, entries are lost but the job continues.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from keepstep.ledger.store import Ledger, LedgerWriteFailed
 
 
 class Bookkeeping:
-    """Writes entries in order. `failed(reason)` is told once per stretch in which the disk takes none."""
+    """Writes ledger entries in order. `failed(reason)` is called once at the start of each run of failed
+    writes.
+    """
 
     def __init__(
         self,
@@ -35,14 +37,14 @@ class Bookkeeping:
         self._disk = ThreadPoolExecutor(1, "keepstep-ledger")
 
     async def write(self, entries: Sequence[Persist]) -> None:
-        """Durable on return, or `failed` was told. Raises Superseded."""
+        """Write entries durably, or report the failure through `failed`. Raises `Superseded`."""
         if not entries:
             return
         items = [(entry.kind, entry.body) for entry in entries]
         if self._lost:
             items.insert(0, ("note", {"text": f"{self._lost} entries before this one could not be written"}))
         try:
-            # A slow disk must not keep the agent's connection waiting, hence the thread.
+            # Write in a thread, so that a slow disk does not block the agent connections.
             written = await asyncio.get_running_loop().run_in_executor(
                 self._disk, self._ledger.append_all, items
             )
@@ -57,11 +59,11 @@ class Bookkeeping:
         for line in written:
             self._incidents.read(line)
         if self._lost:
-            self._say(f"the ledger can be written again ({self._lost} entries are missing)", "warning")
+            self._say(f"the ledger is writable again ({self._lost} entries are missing)", "warning")
         self._lost = 0
         self._deputies.wrote(written)
         await self._deputies.settle()
 
     def close(self) -> None:
-        """Everything is written; nothing is, afterwards."""
+        """Wait for pending writes and shut down the writer thread."""
         self._disk.shutdown(wait=True)

@@ -1,4 +1,4 @@
-"""Machines that a job borrows: the core's orders go to the lender, one after the other, and come back as events."""
+"""Executes the core's preemption actions on the cluster scheduler, and returns the results as events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Order = FindPreemptible | PreemptMachine | ReturnMachine
 
 
 class Lending:
-    """What the controller's shell has of a lender. `put(event)` tells the machine."""
+    """Runs preemption actions on a scheduler. `put(event)` sends each result to the state machine."""
 
     def __init__(self, lender: Slurm, put: Callable[[PreemptionEvent], None]) -> None:
         self._lender = lender
@@ -21,7 +21,7 @@ class Lending:
         self._orders: set[asyncio.Task[None]] = set()
 
     def carry_out(self, order: Order) -> None:
-        """Begin with it; the answer is an event like any other."""
+        """Start an action in the background. Its result arrives as an event."""
         self._orders.add(task := asyncio.create_task(self._carry_out(order)))
         task.add_done_callback(self._orders.discard)
 
@@ -34,15 +34,15 @@ class Lending:
         say: Callable[[str, str], None],
         persist: Callable[[list[Persist]], Awaitable[None]],
     ) -> None:
-        """The job has ended: whoever lent a machine gets it back."""
-        if self._orders:  # each of its commands has a deadline
+        """Return all preempted machines when the job ends."""
+        if self._orders:  # every scheduler command has a timeout
             await asyncio.wait(self._orders)
         for order in held:
             detail = (await self._lender.carry_out(order)).detail
-            what = f"job {order.lent_job}" if order.lent_job else f"borrowed machine {order.number}"
+            what = f"job {order.lent_job}" if order.lent_job else f"preempted machine {order.number}"
             if detail:
-                say(f"{what} was not released, somebody must do it: {detail}", "error")
+                say(f"{what} was not released and must be released manually: {detail}", "error")
             else:
-                say(f"{what} is released", "info")
+                say(f"{what} was released", "info")
             body = {"about": "borrow_over", "number": order.number, "detail": detail}
             await persist([Persist(kind="note", body=body)])

@@ -1,7 +1,7 @@
-"""A controller that takes up a run whose controller has died: ledger, token, address and the job's description.
+"""Loads the ledger, token, address and job spec of a run whose controller has died.
 
-Training has gone on meanwhile; agents find the same address again. It decides nothing: what the ledger means
-is the core's affair (`JobMachine.resume`).
+Training continues in the meantime, and the agents reconnect to the same address. `JobMachine.resume`
+interprets the ledger.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from keepstep.ledger.store import Entry, Ledger
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
-SAME_CLOCK_S = 1.0  # the difference is the time that writing took, or a correction of the wall clock
+SAME_CLOCK_S = 1.0  # smaller differences come from write latency or wall clock adjustments
 
-# What makes it another job. The rest (spares, mode, limits) may be given anew.
+# Fields that identify a job. The others (spares, mode, limits) may change on resume.
 _IDENTITY = ("script", "args", "world_size", "launch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TakenUp:
-    """A run that goes on. `ledger` is open and locked: whoever takes it up closes it."""
+    """A run to resume. `ledger` is open and locked, and the caller must close it."""
 
     ledger: Ledger
     entries: tuple[Entry, ...]
@@ -38,15 +38,17 @@ class TakenUp:
     port: int
 
     def machine(self, config: JobConfig) -> JobMachine:
-        """The job's machine, as its ledger left it. Raises UsageError."""
+        """Rebuild the state machine from the ledger. Raises UsageError if the job cannot be resumed."""
         try:
             entries = [Persist(kind=entry.kind, body=entry.value()) for entry in self.entries]
             return JobMachine.resume(config, entries, clock_shift_s=self._clock_shift_s())
         except (ValueError, KeyError, TypeError) as error:
-            raise UsageError(f"{self.ledger.path} does not tell of a job that could go on: {error}") from None
+            raise UsageError(f"{self.ledger.path} does not describe a resumable job: {error}") from None
 
     def _clock_shift_s(self) -> float:
-        """Incidents are dated by a clock that begins anew when a machine starts: compare it by the ledger's times."""
+        """Return the offset to apply to stored monotonic times, which reset on reboot, using the ledger's
+        wall times.
+        """
         for entry in reversed(self.entries):
             if entry.kind == "incident":
                 opened_s = time.monotonic() - (time.time() - entry.time_s)
@@ -58,9 +60,10 @@ class TakenUp:
 def keep(
     run_dir: RunDirectory, spec: JobSpec, host: str, port: int, again: str = "", *, ranks_beside: bool = False
 ) -> None:
-    """Write down what the next controller needs and the ledger does not say. Raises OSError.
+    """Save what the next controller needs in addition to the ledger. Raises OSError.
 
-    `again`: the command that starts it, for people; `ranks_beside`: the ranks of one node end with this controller.
+    `again` is the restart command to show to users. `ranks_beside` means that the ranks of one node exit with
+    this controller.
     """
     body = {"spec": as_json(spec), "host": host, "port": port, "ranks_beside": ranks_beside}
     body |= {"again": again} if again else {}
@@ -70,21 +73,22 @@ def keep(
 def take_up(
     run_dir: RunDirectory, spec: JobSpec, *, job: str | None = None, token: str | None = None
 ) -> TakenUp:
-    """Open a run that its controller has left behind. Raises UsageError, in one line, when there is none to go on with.
+    """Open a run whose controller is gone. Raises UsageError if it cannot be resumed.
 
-    `spec`: the job as it is described now; what makes it that job must not differ. `job`: its name, if the
-    user gave one. `token`: None takes the one that lies in the run directory.
+    `spec` must match the stored job in its identifying fields. `job` is the job name, if the user gave one.
+    If `token` is None, it is read from the run directory.
     """
-    ledger = Ledger(run_dir.ledger)  # refuses when another controller writes it
+    ledger = Ledger(run_dir.ledger)  # raises if another controller holds the lock
     try:
         entries = tuple(ledger.entries())
         check = ledger.verify()
         if check.flaw is not None:
-            raise UsageError(f"{ledger.path} is damaged, so nobody goes on from it: {check.flaw}")
+            raise UsageError(f"{ledger.path} is damaged and cannot be resumed: {check.flaw}")
         if is_over(ledger):
             code = next(entry for entry in entries if entry.kind == "end").value().get("exit_code")
             raise UsageError(
-                f"{run_dir.path} already holds a run, and it has ended (exit code {code}): choose another --log-dir"
+                f"{run_dir.path} already holds a run that has ended (exit code {code}): choose another "
+                "--log-dir"
             )
         kept, host, port = _read(run_dir)
         _compare(run_dir, kept, spec, job)
@@ -98,7 +102,7 @@ def take_up(
 
 
 def is_over(ledger: Ledger) -> bool:
-    """Whether the job's end is written down: nobody may go on from there."""
+    """Return whether the ledger records the job's end, after which it must not be resumed."""
     return any(entry.kind == "end" for entry in ledger.entries())
 
 
@@ -107,12 +111,12 @@ def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
         raw: Any = json.loads(run_dir.job_file.read_text())
         spec = stored_job_spec(raw["spec"])
         if not isinstance(spec, JobSpec):
-            raise WireError("it describes no job")
+            raise WireError("not a job spec")
         return spec, str(raw["host"]), int(raw["port"])
     except (OSError, ValueError, KeyError, TypeError, WireError) as error:
         raise UsageError(
-            f"{run_dir.path} already holds a run that cannot be taken up ({run_dir.job_file.name}: {error}): "
-            "choose another --log-dir"
+            f"{run_dir.path} already holds a run that cannot be resumed ({run_dir.job_file.name}: "
+            f"{error}): choose another --log-dir"
         ) from None
 
 
@@ -124,8 +128,8 @@ def _compare(run_dir: RunDirectory, kept: JobSpec, spec: JobSpec, job: str | Non
         name = differing[0]
         before, now = getattr(kept, name), job if name == "job" else getattr(spec, name)
         raise UsageError(
-            f"{run_dir.path} holds another job, which has not ended: there {name} is {before!r}, not {now!r}. "
-            "Choose another --log-dir, or start the controller as before"
+            f"{run_dir.path} holds a different, unfinished job: its {name} is {before!r}, not {now!r}. "
+            "Choose another --log-dir, or start the controller with the original arguments"
         )
 
 
@@ -134,5 +138,6 @@ def _token(run_dir: RunDirectory) -> str:
         return run_dir.token_file.read_text().strip()
     except OSError as error:
         raise UsageError(
-            f"the token of the run in {run_dir.path} is gone ({error.strerror}): give it with --token-file"
+            f"cannot read the token of the run in {run_dir.path} ({error.strerror}): pass it with "
+            "--token-file"
         ) from None

@@ -1,4 +1,4 @@
-"""The end of a job, told to its agents: stop, and leave; they are waited for, but not for ever."""
+"""Tells the agents to stop when the job ends, and waits a limited time for them to disconnect."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from keepstep.wire.messages import Stop
 
 FAREWELL_TIMEOUT_S = 15.0
 HARD_FAREWELL_TIMEOUT_S = 3.0
-SILENT_S = 5.0  # an agent that has not been heard for so long is not waited for: its network may be cut
+SILENT_S = 5.0  # do not wait for an agent that has sent nothing for this long: it may be partitioned
 LOOK_INTERVAL_S = 0.5
-RETURN_S = 4.0  # longer than an agent rests between two looks for a controller that was away
+RETURN_S = 4.0  # longer than an agent's interval between reconnection attempts
 BROKEN = EndJob(exit_code=EXIT_INTERNAL, reason="internal error")
 
 
 def last_words(outlived: bool) -> str:
-    """Of a controller that is broken. `outlived`: nodes and their workers go on without it."""
-    alone = "the nodes go on alone, and keepstep status shows how to start it again"
-    return f"Keepstep itself failed (its story is above): {alone if outlived else 'the job ends'}"
+    """Return the message for a controller crash. `outlived` means that nodes and workers continue without it."""
+    alone = "the nodes continue without a controller; keepstep status shows how to restart it"
+    return f"internal error in Keepstep (see the traceback above): {alone if outlived else 'the job is stopping'}"
 
 
 class Farewell:
-    """Who is there, and whether they have left. `hard` is set once the job is to end at once.
+    """Tracks connected agents and stops them when the job ends. `hard` is set to stop immediately.
 
-    `away()`: nodes whose agents have not come back since this controller took the job up.
+    `away()` returns the nodes whose agents have not reconnected since this controller resumed the job.
     """
 
     def __init__(self, links: Mapping[str, AgentLink], away: Callable[[], Collection[str]]) -> None:
         self.hard = asyncio.Event()
         self._links = links
-        self._here: dict[str, float] = {}  # the nodes of all agents that were admitted, and when
+        self._here: dict[str, float] = {}  # node -> time at which its agent was admitted
         self._all_gone = asyncio.Event()
         self._away = away
         self._seen: set[str] = set()
-        self._stop: Stop | None = None  # what all were told
+        self._stop: Stop | None = None  # the message sent to all agents
         self._return_until_s = 0.0
 
     def came(self, node: str) -> None:
-        """An agent was admitted."""
+        """Register an admitted agent, and send it the stop message if the job is ending."""
         self._here[node] = time.monotonic()
         self._seen.add(node)
         self._all_gone.clear()
@@ -50,19 +50,22 @@ class Farewell:
             self._links[node].send(self._stop)
 
     def awaited(self) -> set[str]:
-        """Nodes that are still to hear of the job's end: they train, or hold spares, without a controller."""
+        """Return the nodes that have not reconnected, and so still run workers without knowing that the job
+        has ended.
+        """
         return {*self._away()} - self._seen
 
     def left(self, node: str) -> None:
-        """Its connection ended, and no newer one has replaced it."""
+        """Record that a node's connection closed and was not replaced."""
         self._here.pop(node, None)
         if not self._here and not self.awaited():
             self._all_gone.set()
 
     async def see_off(self, end: EndJob | None) -> None:
-        """Tell every agent to stop and wait until they have left; a second Ctrl-C makes it hard.
+        """Tell all agents to stop and wait for them to disconnect. A second Ctrl-C escalates to a hard stop.
 
-        Also those that are still being welcomed: they read it next. Who is away has a moment to come back.
+        Agents that are still joining get the message after their welcome. Disconnected agents get `RETURN_S`
+        to reconnect.
         """
         hard = self.hard.is_set()
         if not hard and self.awaited():
@@ -82,7 +85,9 @@ class Farewell:
             self._links[node].send(self._stop)
 
     async def _gone_within(self, timeout_s: float) -> bool:
-        """True when all agents that are heard have left. Returns early, False, when the stop becomes a hard one."""
+        """Return whether all responsive agents disconnected in time. Returns early if the stop becomes a hard
+        stop.
+        """
         until_s = time.monotonic() + timeout_s
         gone = asyncio.create_task(self._all_gone.wait())
         hard = asyncio.create_task(self.hard.wait())

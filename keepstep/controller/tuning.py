@@ -1,12 +1,10 @@
-"""Has a busy event loop wake less often: what thousands of agents say one by one is taken several at a time.
+"""Event loop and garbage collector tuning for controllers with thousands of agents.
 
-To wake costs the kernel, the loop and its tasks as much as a short message does. A loop that is seldom spoken to
-wakes at once, as always.
+A wakeup costs about as much as handling a short message, so a busy loop sleeps briefly and handles several
+messages per wakeup. A quiet loop still wakes immediately.
 
-Keeps Python's searches for cyclic garbage short: they stop the controller, the longer the more it knows.
-
-With thousands of agents a full search takes hundreds of milliseconds, in which no failure is answered. So whatever
-has survived one is set aside (`gc.freeze`), and looked at again only once in a long while.
+A full garbage collection can pause a large controller for hundreds of milliseconds, during which it cannot
+react to failures. Objects that survive one are therefore frozen (`gc.freeze`) and only rarely scanned again.
 """
 
 from __future__ import annotations
@@ -19,13 +17,13 @@ import time
 from collections.abc import Generator, Mapping
 from typing import Any
 
-BUSY_PER_S = 1000  # sockets that had something to say
-PAUSE_S = 0.01  # what a message may then wait for others
+BUSY_PER_S = 1000  # ready sockets per second
+PAUSE_S = 0.01  # maximum latency added while busy
 COUNTED_S = 0.1
 
 
 class GatheringSelector(selectors.DefaultSelector):
-    """Waits a moment before it looks, while many sockets have something to say."""
+    """A selector that sleeps briefly before it polls while the rate of ready sockets is high."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -33,7 +31,7 @@ class GatheringSelector(selectors.DefaultSelector):
         self._found, self._since_s = 0, time.monotonic()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """As its base, but up to PAUSE_S later; never later than `timeout`, in seconds."""
+        """Poll like the base class, up to `PAUSE_S` later but never after `timeout` seconds."""
         if self._busy and (timeout is None or timeout > 0):
             pause_s = PAUSE_S if timeout is None else min(PAUSE_S, timeout)
             time.sleep(pause_s)
@@ -48,20 +46,20 @@ class GatheringSelector(selectors.DefaultSelector):
 
 
 def gathering_loop() -> asyncio.AbstractEventLoop:
-    """For `asyncio.Runner(loop_factory=...)`."""
+    """Create an event loop, for `asyncio.Runner(loop_factory=...)`."""
     return asyncio.SelectorEventLoop(GatheringSelector())
 
 
 LOOK_AGAIN_S = 3600.0
-OLDEST = 2  # Python's name for a full search
-# New objects before the youngest are searched (Python's own 700 are a moment's messages), and how many such searches
-# make a deeper one: the full one comes early, while little is new.
+OLDEST = 2  # the generation number of a full collection
+# Thresholds for generations 0, 1 and 2. The default of 700 allocations is reached by one burst of messages.
+# The low thresholds for older generations make full collections run early, while few objects are unfrozen.
 THRESHOLDS = (5_000, 5, 2)
 
 
 @contextlib.contextmanager
 def short_pauses() -> Generator[None]:
-    """For the whole process, while the block runs."""
+    """Keep garbage collection pauses short for the whole process while the block runs."""
     whole_s = time.monotonic()
 
     def searched(phase: str, info: Mapping[str, Any]) -> None:

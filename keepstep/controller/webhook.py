@@ -1,7 +1,7 @@
-"""Tells a URL of each incident, when it opens and when it is over, and of the job's end. It never holds a decision up.
+"""Posts incident and job-end events to a URL, without ever blocking the controller.
 
-Messages wait in a bounded queue and are tried again, with growing and random pauses, until they are too old. Each is
-signed, so that the receiver knows who sent it and when. A failure is said once, until messages arrive again.
+Messages wait in a bounded queue and are retried with exponential backoff and jitter until they expire. The
+signature covers the body and a timestamp. A failure is logged once, until a delivery succeeds again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SIGNATURE = "Keepstep-Signature"
 TIMESTAMP = "Keepstep-Timestamp"
 DELIVERY = "Keepstep-Delivery"
 
-# What one delivery keeps of an incident; evidence stays in the ledger and in the bundle.
+# Incident fields included in a message. Diagnostics stay in the ledger and the bundle.
 FIELDS = (
     *("number", "state", "cause", "reason", "victims", "time_s", "generations", "replacements", "resolution"),
     *("verdict", "total_s", "phases_s", "steps_lost", "steps_recomputed", "transfer_bytes", "bit_exact"),
@@ -45,7 +45,7 @@ JOB_ENDED = "job.ended"
 
 
 def signature(secret: str, timestamp: str, body: bytes) -> str:
-    """What the header holds: HMAC-SHA256, in hex, over the timestamp, a dot and the body."""
+    """Return the signature header: the hex HMAC-SHA256 of the timestamp, a dot and the body."""
     digest = hmac.new(secret.encode(), timestamp.encode() + b"." + body, hashlib.sha256).hexdigest()
     return f"sha256={digest}"
 
@@ -59,7 +59,7 @@ class _Message:
 
 
 class Webhook:
-    """Deliver to `url`. `start` it in the controller's loop; `tell` may be called from then on."""
+    """Delivers events to `url`. Call `start` in the controller's event loop before `tell`."""
 
     def __init__(
         self,
@@ -84,26 +84,27 @@ class Webhook:
         self.counts = {"delivered": 0, "retried": 0, "dropped": 0}
 
     def start(self) -> None:
-        """Begin to deliver what waits and what comes."""
+        """Start the delivery task."""
         self._task = asyncio.create_task(self._deliver_all(), name="webhook")
 
     def tell(self, event: str, about: Mapping[str, Any]) -> None:
-        """Queue one message and return at once.
+        """Queue a message without blocking.
 
-        `event`: "incident.opened" or "incident.closed", with the incident; "job.ended", with the ledger's entry of it.
+        `about` is the incident for "incident.opened" and "incident.closed", and the ledger's end entry for
+        "job.ended".
         """
         if len(self._waiting) >= MAX_WAITING:
-            self._waiting.popleft()  # the newest news counts
-            self._drop("too many messages wait for it")
+            self._waiting.popleft()  # keep the newest messages
+            self._drop("the queue is full")
         self._waiting.append(_Message(self._body(event, about), time.monotonic()))
         self._more.set()
 
     def numbers(self) -> dict[str, int]:
-        """For the metrics: how deliveries ended, and how many wait."""
+        """Return the delivery counts by outcome and the queue length, for the metrics."""
         return {**self.counts, "waiting": len(self._waiting)}
 
     async def close(self, timeout_s: float = CLOSING_S) -> None:
-        """The job ends: what still waits gets `timeout_s`."""
+        """Try to deliver the remaining messages for up to `timeout_s`, then stop."""
         if self._task is None:
             return
         deadline_s = time.monotonic() + timeout_s
@@ -128,7 +129,7 @@ class Webhook:
         return text.encode()
 
     async def _deliver_all(self) -> None:
-        # Redirects are not followed: a signed message goes where the user said, or nowhere.
+        # Do not follow redirects: a signed message must only go to the configured URL.
         async with httpx.AsyncClient(
             timeout=self._request_timeout_s, follow_redirects=False, trust_env=False
         ) as client:
@@ -144,12 +145,12 @@ class Webhook:
             self.counts["delivered"] += 1
             if self._said_failing:
                 self._said_failing = False
-                self._say("the webhook takes messages again", "info")
+                self._say("webhook deliveries are succeeding again", "info")
             self._done(message)
             return
         if not self._said_failing:
             self._said_failing = True
-            self._say(f"the webhook cannot be told ({problem}); it is tried again", "warning")
+            self._say(f"webhook delivery failed ({problem}); retrying", "warning")
         message.tries += 1
         longest_s = min(LAST_PAUSE_S, self._first_pause_s * 2 ** min(message.tries - 1, 10))
         pause_s = longest_s * random.uniform(0.5, 1.0)
@@ -161,7 +162,9 @@ class Webhook:
         await self._pause(pause_s)
 
     async def _pause(self, pause_s: float) -> None:
-        """The job's end cuts a long one short: the last message, that of the end, would never be tried."""
+        """Sleep before a retry. Closing shortens the wait, or the final job.ended message would never be
+        attempted.
+        """
         if self._closing.is_set():
             await asyncio.sleep(min(pause_s, self._first_pause_s))
             return
@@ -170,19 +173,19 @@ class Webhook:
                 await self._closing.wait()
 
     async def _post(self, client: httpx.AsyncClient, message: _Message) -> str | None:
-        """None when it was taken, else why not."""
+        """Post a message. Return None on success, or the reason for the failure."""
         timestamp = str(int(time.time()))
         headers = {"Content-Type": "application/json", TIMESTAMP: timestamp, DELIVERY: message.number}
         if self._secret is not None:
             headers[SIGNATURE] = signature(self._secret, timestamp, message.body)
         try:
-            # Streamed: of the answer only the status counts, whatever its length.
+            # Stream the response: only the status matters, and the body may be large.
             async with asyncio.timeout(self._request_timeout_s):
                 async with client.stream("POST", self._url, content=message.body, headers=headers) as answer:
                     code = answer.status_code
         except (httpx.HTTPError, OSError, TimeoutError, ValueError) as error:
             return f"{type(error).__name__}: {str(error)[:200]}".removesuffix(": ")
-        return None if 200 <= code < 300 else f"it answered {code}"
+        return None if 200 <= code < 300 else f"HTTP status {code}"
 
     def _done(self, message: _Message) -> None:
         if self._waiting and self._waiting[0] is message:
@@ -191,11 +194,11 @@ class Webhook:
     def _drop(self, why: str) -> None:
         self.counts["dropped"] += 1
         if self.counts["dropped"] == 1:
-            self._say(f"a message to the webhook is given up: {why}", "warning")
+            self._say(f"dropped a webhook message: {why}", "warning")
 
 
 def _bounded(value: Any) -> Any:
-    """The same with long texts and long lists cut: the ledger has them whole."""
+    """Return a copy with long strings and collections truncated. The ledger has the full values."""
     if isinstance(value, str):
         return value if len(value) <= MAX_TEXT else value[:MAX_TEXT] + "..."
     if isinstance(value, Mapping):

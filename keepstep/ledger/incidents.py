@@ -1,7 +1,7 @@
-"""Incidents as people read them: folded from the ledger's entries, live or afterwards, by the same code.
+"""Builds incident summaries from ledger entries, for both running and finished jobs.
 
-Every incident entry carries its number; later entries of a number complete earlier ones. It does not
-judge what the core wrote.
+Every incident entry carries the incident's number, and later entries update earlier ones. The contents are
+not validated.
 """
 
 from __future__ import annotations
@@ -17,28 +17,33 @@ _KINDS = ("incident", "incident_phase", "incident_closed")
 
 
 class IncidentBook:
-    """All incidents of a job. `state`: open, closed; observed: nothing was done about it (mode observe)."""
+    """All incidents of a job. An incident's `state` is open, closed, or observed (no action taken in observe
+    mode).
+    """
 
     def __init__(self) -> None:
         self._incidents: dict[int, dict[str, Any]] = {}
-        # Told "incident.opened" and "incident.closed", with the incident, and "job.ended", with the entry's body.
+        # Called with "incident.opened" or "incident.closed" and the incident, or "job.ended" and the end
+        # entry's body.
         self.on_change: Callable[[str, Mapping[str, Any]], None] | None = None
 
     @classmethod
     def from_entries(cls, entries: Iterable[Entry]) -> IncidentBook:
-        """The incidents of a whole ledger."""
+        """Build the index from all entries of a ledger."""
         book = cls()
         for entry in entries:
             book.read(entry)
         return book
 
     def read(self, entry: Entry) -> None:
-        """Take in one entry as the ledger keeps it. The maps of thousands of ranks are not even parsed."""
+        """Add a stored entry. Irrelevant kinds, such as large generation entries, are not parsed."""
         if entry.kind in (*_KINDS, "note", "end"):
             self.add(entry.kind, entry.value(), entry.time_s)
 
     def add(self, kind: str, body: Mapping[str, Any], time_s: float) -> None:
-        """Take in one entry; what is not about an incident is ignored, but for the end. `time_s`: Unix time of the entry."""
+        """Add an entry written at Unix time `time_s`. Only incident, diagnostics and end entries have an
+        effect.
+        """
         if kind == "end":
             self.ended(body)
         if kind == "note" and body.get("about") == "evidence":
@@ -61,19 +66,21 @@ class IncidentBook:
             self.on_change("incident.opened" if kind == "incident" else "incident.closed", dict(found))
 
     def ended(self, body: Mapping[str, Any]) -> None:
-        """Tell of the job's end. `body`: as in the ledger's entry of it."""
+        """Notify `on_change` that the job has ended. `body` has the format of the ledger's end entry."""
         if self.on_change is not None:
             self.on_change("job.ended", body)
 
     def _add_evidence(self, body: Mapping[str, Any]) -> None:
-        """What the nodes saw: `blame`, and under `gathered` how the ranks stood and where the files are."""
+        """Attach diagnostics to an incident: `blame`, and the rank states and file locations under
+        `gathered`.
+        """
         found = self._incidents.get(int(body["incident"]))
         if found is not None:
             found["blame"] = body.get("blame")
             found["gathered"] = {name: body.get(name) for name in ("generation", "stands", "nodes")}
 
     def all(self) -> list[dict[str, Any]]:
-        """Oldest first."""
+        """Return all incidents, oldest first."""
         return [self._incidents[number] for number in sorted(self._incidents)]
 
     def get(self, number: int) -> dict[str, Any] | None:
@@ -87,6 +94,6 @@ class IncidentBook:
 
 
 def incidents_of(run_dir: Path) -> list[dict[str, Any]]:
-    """The incidents in a run directory's ledger, oldest first. Raises UsageError when there is none."""
+    """Return the incidents in a run directory, oldest first. Raises UsageError if it has no ledger."""
     with LedgerReader(run_dir / "ledger.sqlite") as reader:
         return IncidentBook.from_entries(reader.entries()).all()

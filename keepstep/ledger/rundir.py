@@ -1,7 +1,7 @@
-"""Where a job keeps what it leaves behind, and how a running job is found from another terminal.
+"""The run directory: a job's files, and the address through which other commands find the running job.
 
-Layout: ledger.sqlite, job.json (what a later controller needs), controller.json, token and token.read (until the
-job has ended), logs/, reports/, evidence/.
+Layout: ledger.sqlite, job.json (for resuming), controller.json, token and token.read (removed when the job
+ends), logs/, reports/, evidence/.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _PARTS = ("logs", "reports", "evidence")
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """How to reach the controller of a running job.
+    """How to connect to the controller of a running job.
 
-    `named`: its certificate must be for the URL's host. `tls`: the files to show, None for plain connections. `host`: the name of another machine, where it runs;
-    empty when it is this one, or nobody knows.
+    `tls` is None for plain connections. `named` means that the certificate must match the URL's host. `host`
+    is the controller's host name if it runs on another machine, and empty if it is local or unknown.
     """
 
     url: str
@@ -39,20 +39,20 @@ class Address:
     named: bool = True
 
 
-class NotForYou(UsageError):  # noqa: N818 - names what stands in the way
-    """A file or folder is closed to whoever started this command. The message says whose it is."""
+class NotForYou(UsageError):  # noqa: N818
+    """The current user cannot access a file or directory. The message names its owner."""
 
     def __init__(self, path: Path) -> None:
-        # What lies in a closed folder cannot even be looked at, and what is to be made is not there yet.
+        # Report the outermost inaccessible directory, or else the closest path that exists.
         path = next((folder for folder in reversed(path.parents) if not os.access(folder, os.X_OK)), path)
         while not path.exists():
             path = path.parent
         owner = owner_of(path)
-        super().__init__(f"{path} is closed to you: it belongs to {owner}; run this command as {owner}")
+        super().__init__(f"permission denied: {path} belongs to {owner}; run this command as {owner}")
 
 
 class RunDirectory:
-    """Paths inside one run directory. Making it raises UsageError when it cannot be written."""
+    """The paths inside one run directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -81,27 +81,30 @@ class RunDirectory:
         return self.path / "token.read"
 
     def evidence_of(self, incident: int, node: str) -> Path:
-        """What a node packed of an incident, where it was brought here before the node left."""
+        """Return the path of the diagnostics archive collected from a node for an incident."""
         return self.path / "evidence" / f"incident-{incident}" / f"{node}.tar.gz"
 
     def last_lines_of(self, node: str) -> Path:
-        """The last lines of a node's logs, where they were brought here before the node left."""
+        """Return the path of the log tails collected from a node."""
         return self.path / "logs" / f"{node}.last.json"
 
     @property
     def is_a_nodes(self) -> bool:
-        """Whether only an agent wrote here: logs, and no ledger."""
+        """Whether only an agent has written here: there are logs but no ledger."""
         return (self.path / "logs").is_dir() and not self.ledger.exists()
 
     def heir(self) -> RunDirectory:
-        """Where the newest ledger lies in here: a node that takes the controller's place has a directory of its own in its
-        run directory, which several nodes may share."""
+        """Return the directory with the latest ledger.
+
+        After a failover, the new controller writes to its own subdirectory, because several nodes may share a
+        run directory.
+        """
         folders = [path.parent for path in self.path.glob("controller-*-*/ledger.sqlite")]
         terms = {int(term): path for path in folders if (term := path.name.split("-")[1]).isdecimal()}
         return RunDirectory(terms[max(terms)]) if terms else self
 
     def make(self) -> None:
-        """Create the directory and its parts. Raises UsageError when it cannot be written."""
+        """Create the directory and its subdirectories. Raises UsageError if it is not writable."""
         try:
             for part in _PARTS:
                 (self.path / part).mkdir(parents=True, exist_ok=True)
@@ -136,28 +139,31 @@ class RunDirectory:
         write_private(self.address_file, json.dumps(address, indent=2) + "\n")
 
     def withdraw_address(self) -> None:
-        """Remove what publish_address wrote; nothing to remove is no error."""
+        """Remove the files written by `publish_address`, if they exist."""
         for file in (self.address_file, self.token_file, self.read_token_file):
             file.unlink(missing_ok=True)
 
     def again(self) -> str | None:
-        """The command that starts this run's controller again; None when nothing outlives it that could go on."""
+        """Return the command that restarts this run's controller, or None if the job cannot outlive its
+        controller.
+        """
         found = _read(self.job_file, "again")
         return None if found is None else str(found)
 
     def ranks_beside(self) -> bool:
-        """Whether ranks of its own node end with the controller."""
+        """Return whether the ranks on the controller's node exit with the controller."""
         return bool(_read(self.job_file, "ranks_beside"))
 
     def ran_here(self) -> bool:
-        """Whether its controller was started on a machine of this name: this one, which may have been restarted since."""
+        """Return whether the controller was started on a host with this name, possibly before a reboot."""
         return _read(self.address_file, "host") == socket.gethostname()
 
     def address(self, *, dead: bool = False) -> Address | None:
-        """The running controller's address; None when no controller of this run is alive. `dead`: also of one that is gone.
+        """Return the controller's address, or None if it is not running. With `dead`, skip the liveness
+        check.
 
-        A process of another machine cannot be looked at from here: whether it lives shows when it is asked.
-        Raises NotForYou where another user's controller may be alive.
+        A controller on another machine cannot be checked from here and is assumed to be running. Raises
+        `NotForYou` if the address file is unreadable, since another user's controller may be running.
         """
         try:
             raw: Any = json.loads(self.address_file.read_text())
@@ -177,32 +183,32 @@ class RunDirectory:
 
 
 def new_token() -> str:
-    """The secret that every connection of one job must show."""
+    """Generate the secret that authenticates all connections of one job."""
     return secrets.token_urlsafe(32)
 
 
 def newest_run(parent: Path = DEFAULT_PARENT, *, nodes_do: bool = False) -> RunDirectory:
-    """The run under `parent` whose ledger was begun last. Raises UsageError when there is none.
+    """Return the most recent run under `parent`. Raises UsageError if there is none.
 
-    `nodes_do`: a directory in which only an agent wrote counts as well.
+    With `nodes_do`, directories that only an agent has written to count as runs too.
     """
     ledgers = [*parent.glob("*/ledger.sqlite"), *parent.glob("*/controller-*-*/ledger.sqlite")]
     runs = {RunDirectory(parent / path.relative_to(parent).parts[0]).heir().path for path in ledgers}
     if nodes_do:
         runs |= {path.parent for path in parent.glob("*/logs")}
     if not runs:
-        for folder in (parent, *parent.glob("*/")):  # glob passes over what it may not look into
+        for folder in (parent, *parent.glob("*/")):  # glob silently skips unreadable directories
             if folder.is_dir() and not os.access(folder, os.R_OK | os.X_OK):
                 raise NotForYou(folder)
         raise UsageError(
-            f"no run found under {parent}/: name the run directory (--run DIR), or ask the "
-            "controller from here: keepstep status --join HOST:PORT --token-file FILE"
+            f"no run found under {parent}/: specify the run directory (--run DIR), or query the "
+            "controller: keepstep status --join HOST:PORT --token-file FILE"
         )
     return RunDirectory(max(runs, key=lambda path: path.stat().st_mtime))
 
 
 def owner_of(path: Path) -> str:
-    """The name of the user whose file it is; the number where that has no name here."""
+    """Return the user name of the file's owner, or the uid if it has no name."""
     uid = path.stat().st_uid
     try:
         return pwd.getpwuid(uid).pw_name
@@ -211,9 +217,9 @@ def owner_of(path: Path) -> str:
 
 
 def _this_machine() -> str:
-    """What tells machines apart whose processes do not see each other: its boot, and the space of its process ids.
+    """Return an identifier of this PID space: the boot id and the PID namespace.
 
-    Names are no help (images are cloned), and a container counts its processes anew.
+    Host names are unreliable because images are cloned, and containers have their own PIDs.
     """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -223,7 +229,7 @@ def _this_machine() -> str:
 
 
 def _read(file: Path, key: str) -> Any:
-    """One value of a JSON file; None when it cannot be had."""
+    """Return one value from a JSON file, or None if it cannot be read."""
     try:
         return json.loads(file.read_text())[key]
     except (OSError, ValueError, KeyError, TypeError):
@@ -236,12 +242,12 @@ def _alive(pid: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        pass  # alive, and somebody else's
+        pass  # alive, but owned by another user
     return True
 
 
 def write_private(path: Path, data: str | bytes) -> None:
-    """Born with mode 0600 under another name, then renamed: never readable by others, never half written."""
+    """Write a file atomically with mode 0600, so that it is never partial or readable by others."""
     draft = path.with_name(f".{path.name}.{os.getpid()}")
     draft.unlink(missing_ok=True)
     fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

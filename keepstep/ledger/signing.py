@@ -1,7 +1,7 @@
-"""The head of the ledger's chain, told every hour and signed where there is a key: whoever kept one finds a rewritten chain out.
+"""Hourly records of the ledger's head hash, optionally signed. A saved head exposes a rewritten chain.
 
-Each is an entry of its own, so a ledger also shows until when its controller lived. Ed25519, by the package
-`cryptography` (pip install cryptography), which is loaded only where there is a key.
+Each head is also a ledger entry, which shows how long the controller was alive. Signatures use Ed25519 from
+the `cryptography` package, which is imported only if a key is configured.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ MAKE_ONE = "openssl genpkey -algorithm ed25519 -out FILE"
 
 
 def statement(sequence: int, digest: str) -> bytes:
-    """What is signed."""
+    """Return the bytes to sign."""
     return f"keepstep ledger head {sequence} {digest}".encode("ascii")
 
 
 class Signer:
-    """Signs heads with a private key. `pem`: its text; `source` names it in the UsageError for one that is no such key."""
+    """Signs heads with the private key in `pem`. Raises a UsageError that names `source` if the key is
+    invalid.
+    """
 
     def __init__(self, pem: str, source: str) -> None:
         _need_cryptography()
@@ -41,16 +43,16 @@ class Signer:
         except (ValueError, TypeError, UnsupportedAlgorithm):
             key = None
         if not isinstance(key, Ed25519PrivateKey):
-            raise UsageError(f"{source} holds no Ed25519 key without a password: make one with {MAKE_ONE}")
+            raise UsageError(f"{source} is not an unencrypted Ed25519 key: create one with {MAKE_ONE}")
         self._key: Ed25519PrivateKey = key
 
     def sign(self, sequence: int, digest: str) -> str:
-        """The signature, in hex."""
+        """Return the signature in hex."""
         return self._key.sign(statement(sequence, digest)).hex()
 
 
 class Heads:
-    """Tells people and the ledger of its head. `note`: has the controller write an entry."""
+    """Periodically logs the ledger's head and records it through `note`."""
 
     def __init__(
         self,
@@ -63,13 +65,13 @@ class Heads:
         self._note, self._say = note, say
 
     def body(self) -> dict[str, Any]:
-        """The newest entry's number and hash, with their signature."""
+        """Return a note with the latest entry's sequence and hash, signed if there is a key."""
         sequence, digest = self._ledger.tip
         body = {"about": ABOUT, "sequence": sequence, "hash": digest}
         return body if self._signer is None else {**body, "signature": self._signer.sign(sequence, digest)}
 
     async def run(self, interval_s: float = INTERVAL_S) -> None:
-        """Until it is cancelled."""
+        """Record the head every `interval_s` seconds until cancelled."""
         while True:
             await asyncio.sleep(interval_s)
             body = self.body()
@@ -77,18 +79,19 @@ class Heads:
             self._say(f"ledger: {body['sequence']} entries, head {body['hash']}", "info")
 
     def seal(self) -> None:
-        """Sign the last entry of a job that has ended; the controller writes no more."""
+        """Sign the last entry of a finished job. Call this after the controller has stopped writing."""
         if self._signer is not None:
             try:
                 self._ledger.append("note", self.body())
             except LedgerWriteFailed as failure:
-                self._say(f"the ledger's end is not signed: {failure}", "warning")
+                self._say(f"could not sign the end of the ledger: {failure}", "warning")
 
 
 def check_signatures(entries: Iterable[Entry], public_key: Path) -> str:
-    """Which entries the signed heads of a whole chain vouch for, in one line.
+    """Verify the signed heads of a complete chain, and return a one-line summary of the entries that they
+    cover.
 
-    Raises UsageError for what is no key, KeepstepError when a signature is wrong or there is none.
+    Raises UsageError if the key is invalid, and KeepstepError if a signature is wrong or there is none.
     """
     _need_cryptography()
     from cryptography.exceptions import InvalidSignature
@@ -101,12 +104,14 @@ def check_signatures(entries: Iterable[Entry], public_key: Path) -> str:
         try:
             key.verify(bytes.fromhex(body["signature"]), statement(sequence, digest))
         except (InvalidSignature, ValueError):
-            raise KeepstepError(f"entry {place}: the signature is not of this key") from None
+            raise KeepstepError(f"entry {place}: the signature does not match this key") from None
         if not 0 < sequence < place or listed[sequence - 1].hash != digest:
-            raise KeepstepError(f"entry {place} signs another entry {sequence} than the ledger holds")
+            raise KeepstepError(
+                f"entry {place} signs a hash that does not match entry {sequence} of the ledger"
+            )
     if not heads:
-        raise KeepstepError("no head in it is signed: was it written with --ledger-key?")
-    return f"{len(heads)} signed heads, the last one vouches for entries 1 to {heads[-1][1]['sequence']}"
+        raise KeepstepError("the ledger has no signed heads: was it written with --ledger-key?")
+    return f"{len(heads)} signed heads, the last one covers entries 1 to {heads[-1][1]['sequence']}"
 
 
 def _public_key(path: Path) -> Ed25519PublicKey:
@@ -120,7 +125,9 @@ def _public_key(path: Path) -> Ed25519PublicKey:
     except ValueError:
         key = None
     if not isinstance(key, Ed25519PublicKey):
-        raise UsageError(f"{path} holds no public Ed25519 key: openssl pkey -in KEY -pubout -out {path}")
+        raise UsageError(
+            f"{path} is not an Ed25519 public key: create one with openssl pkey -in KEY -pubout -out {path}"
+        )
     return key
 
 
@@ -128,4 +135,6 @@ def _need_cryptography() -> None:
     try:
         import cryptography  # noqa: F401
     except ImportError:
-        raise UsageError("signed heads need the package cryptography: pip install cryptography") from None
+        raise UsageError(
+            "ledger signing requires the cryptography package: pip install cryptography"
+        ) from None

@@ -1,6 +1,7 @@
-"""The job as people see it: one flat picture from the machine's snapshot, or from the ledger afterwards.
+"""Builds the job status from the state machine's snapshot, or from the ledger of a job that is no longer
+running.
 
-`status`, the live table and `--json` show this; nothing is decided from it.
+It is shown by `keepstep status`, the live table and `--json`, and is never used for decisions.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from keepstep.ledger.store import Entry
 def live_status(
     snapshot: Mapping[str, Any], book: IncidentBook, *, mode: str, started_s: float
 ) -> dict[str, Any]:
-    """The picture of a running job. `started_s`: Unix time."""
+    """Return the status of a running job. `started_s` is a Unix time."""
     over = snapshot["exit_code"] is not None
     players = [_row(one, one["rank"], "playing", over) for one in snapshot["ranks"]]
     spares = [_row(one, None, one.get("readiness") or "starting", over) for one in snapshot["spares"]]
@@ -30,7 +31,7 @@ def live_status(
         "ended_s": None,
         "world_size": snapshot["world_size"],
         "generation": snapshot["generation"],
-        # A replacement has no step until it has its state; the job has not gone back to 0.
+        # Ignore replacements that have no state yet, so that the job's step does not drop to 0.
         "step": min((one["step"] for one in players if one["step"]), default=0),
         "published": snapshot["published"],
         "workers": players + spares,
@@ -56,7 +57,7 @@ def live_status(
 
 
 def _unix_time_s(machine_s: float | None) -> int | None:
-    """A time of the machine, which counts this process's monotonic clock. Whole seconds: two looks agree."""
+    """Convert this process's monotonic time to Unix time, rounded to seconds so that repeated calls agree."""
     return None if machine_s is None else round(machine_s - time.monotonic() + time.time())
 
 
@@ -65,7 +66,7 @@ def _nodes(
     players: Iterable[Mapping[str, Any]],
     spares: Iterable[Mapping[str, Any]],
 ) -> list[dict[str, Any]]:
-    """Each node with what runs on it; `state` is the core's word on its agent, null where it has none."""
+    """List each node with its ranks and spares. `state` is the state of its agent, or None if unknown."""
     ranks: dict[str, list[int]] = {}
     for row in players:
         ranks.setdefault(row["node"], []).append(row["rank"])
@@ -85,7 +86,7 @@ def _nodes(
 
 
 def _readiness(spares: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """How many spares could take over a rank how soon."""
+    """Count the spares by readiness."""
     return {state: sum(row["state"] == state for row in spares) for state in ("hot", "warm", "starting")}
 
 
@@ -107,9 +108,9 @@ def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) ->
 
 
 def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
-    """The same picture of a job whose controller is gone: what the ledger alone can tell.
+    """Return the status of a job whose controller is gone, from the ledger alone.
 
-    `state` is "lost" when no end was written: the controller was killed, or the machine went down.
+    `state` is "lost" if there is no end entry: the controller was killed or its machine went down.
     """
     book = IncidentBook.from_entries(entries)
     job: dict[str, Any] = {}
@@ -127,7 +128,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         elif entry.kind == "end":
             end = {**body, "ended_s": entry.time_s}
     exit_code = end.get("exit_code")
-    steps = end.get("steps")  # none in ledgers of earlier versions
+    steps = end.get("steps")  # missing in ledgers from earlier versions
     return {
         "job": job.get("job", ""),
         "mode": "observe" if job.get("observe") else "run",

@@ -1,7 +1,7 @@
-"""The job's memory: an append-only, hash-chained table in SQLite. One writer, any number of readers.
+"""The ledger: an append-only, hash-chained SQLite table with one writer and any number of readers.
 
-An entry is durable when `append` returns. Each entry's hash covers the one before it, so that whoever
-alters, removes or reorders one is found out by `verify`. It does not know what the entries mean.
+An entry is durable when `append` returns. Each entry's hash covers the previous hash, so `verify` detects
+altered, removed or reordered entries. This module does not interpret the entries.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.rundir import NotForYou
 
 FORMAT_VERSION = 1
-APPLICATION_ID = 0x4B505354  # "KPST": tells a ledger from any other SQLite file
+APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
 
 _SCHEMA = f"""
 CREATE TABLE entries (
@@ -46,12 +46,14 @@ PRAGMA user_version = {FORMAT_VERSION};
 
 
 class LedgerWriteFailed(KeepstepError):  # noqa: N818 - past tense, like the event it becomes
-    """Entries could not be made durable (a full disk, mostly). The chain is unharmed: try again later."""
+    """Entries could not be written, usually because the disk is full. The chain is intact and the write can
+    be retried.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One line of the ledger. `body` is canonical JSON text; `time_ns` counts since the Unix epoch."""
+    """One ledger entry. `body` is canonical JSON text; `time_ns` is the time since the Unix epoch."""
 
     sequence: int
     time_ns: int
@@ -65,14 +67,14 @@ class Entry:
         return self.time_ns / 1e9
 
     def value(self) -> dict[str, Any]:
-        """The body as the mapping that was appended."""
+        """Parse the body into the mapping that was appended."""
         value = json.loads(self.body)
         return value if isinstance(value, dict) else {"value": value}
 
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """`flaw` is None when the chain holds, else one line that names the first wrong entry."""
+    """The result of `verify`. `flaw` describes the first invalid entry, or is None if the chain is intact."""
 
     entries: int
     head: str
@@ -80,7 +82,7 @@ class Verification:
 
 
 def canonical(body: Mapping[str, Any]) -> str:
-    """The one JSON text of a body: keys sorted, no spaces, ASCII only."""
+    """Return the canonical JSON text of a body: sorted keys, no spaces, ASCII only."""
     return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False, default=_simpler)
 
 
@@ -91,14 +93,14 @@ def _simpler(value: object) -> object:
         return dict(value)
     if isinstance(value, (set, frozenset)):
         return sorted(value)
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 # ---- the writer -----------------------------------------------------------------------------------
 
 
 class Ledger:
-    """The one writer of a ledger. Raises UsageError when the file is not ours to write."""
+    """The single writer of a ledger. Raises UsageError if the file is locked, unwritable or not a ledger."""
 
     def __init__(self, path: Path, *, clock_ns: Callable[[], int] = time.time_ns) -> None:
         self.path = path
@@ -109,7 +111,7 @@ class Ledger:
         try:
             self._db = _connect(path, read_only=False)
             _prepare(self._db, path)
-            self.tip = _read_head(self._db)  # of the newest entry: its sequence and hash
+            self.tip = _read_head(self._db)  # sequence and hash of the latest entry
             if not self.tip[1]:
                 raise UsageError(f"{path} cannot be written: the ledger's head is missing")
         except BaseException:
@@ -118,15 +120,15 @@ class Ledger:
 
     @property
     def head(self) -> str:
-        """Hash of the newest entry: print or keep it elsewhere, and nobody can rewrite the chain unseen."""
+        """The latest entry's hash. A copy kept elsewhere makes a rewritten chain detectable."""
         return self.tip[1]
 
     def append(self, kind: str, body: Mapping[str, Any]) -> Entry:
-        """Append one entry, durably. Raises LedgerWriteFailed; the ledger then stays as it was."""
+        """Append one entry durably. Raises LedgerWriteFailed and leaves the ledger unchanged on failure."""
         return self.append_all([(kind, body)])[0]
 
     def append_all(self, items: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Entry]:
-        """Append entries with one write to the disk: all of them or none."""
+        """Append entries atomically, in one transaction."""
         began_s = time.perf_counter()
         written: list[Entry] = []
         sequence, head = self.tip
@@ -149,18 +151,18 @@ class Ledger:
         return written
 
     def entries(self, after: int = 0) -> list[Entry]:
-        """The entries with a sequence above `after`, oldest first."""
+        """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
     def verify(self) -> Verification:
         return _verify(self._db)
 
     def close(self) -> None:
-        """Fold the write-ahead log into the file, so that a finished ledger is one file; release the lock."""
+        """Checkpoint the write-ahead log, so that a finished ledger is a single file, and release the lock."""
         try:
             self._db.execute("PRAGMA journal_mode = DELETE")
         except sqlite3.Error:
-            pass  # a reader has it open, or the disk is full: the log stays beside the file, nothing is lost
+            pass  # a reader has it open or the disk is full; the WAL file remains and no data is lost
         self._db.close()
         os.close(self._lock_fd)
 
@@ -174,7 +176,7 @@ class Ledger:
 
 
 def restore(path: Path, entries: Sequence[Entry]) -> None:
-    """Make a ledger of entries that another one held, hashes included. Raises UsageError; `verify` tells whether they fit."""
+    """Create a ledger from another ledger's entries, keeping their hashes unverified. Raises UsageError."""
     draft = path.with_name(f".{path.name}.new")
     draft.unlink(missing_ok=True)
     db = _connect(draft, read_only=False)
@@ -184,7 +186,7 @@ def restore(path: Path, entries: Sequence[Entry]) -> None:
             db.execute("BEGIN IMMEDIATE")
             db.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", map(row_of, entries))
             db.execute("UPDATE head SET sequence = ?, hash = ?", (entries[-1].sequence, entries[-1].hash))
-        db.execute("PRAGMA journal_mode = DELETE")  # one file, which a rename moves whole
+        db.execute("PRAGMA journal_mode = DELETE")  # leave a single file for the rename
     except sqlite3.Error as error:
         raise _not_usable(path, error) from None
     finally:
@@ -193,12 +195,12 @@ def restore(path: Path, entries: Sequence[Entry]) -> None:
 
 
 def row_of(entry: Entry) -> tuple[int, int, str, str, str, str]:
-    """Its columns, in the order of `Entry`."""
+    """Return the entry's columns in field order."""
     return entry.sequence, entry.time_ns, entry.kind, entry.body, entry.previous, entry.hash
 
 
 def _take_writer_lock(path: Path) -> int:
-    """On the directory: closing any descriptor of the database itself would drop SQLite's own locks."""
+    """Lock the directory. Closing any descriptor of the database file itself would drop SQLite's own locks."""
     try:
         lock_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
@@ -226,7 +228,7 @@ def _prepare(db: sqlite3.Connection, path: Path) -> None:
 
 
 class LedgerReader:
-    """Reads a ledger while the job writes it, or afterwards; can change nothing."""
+    """Read-only access to a ledger, during or after the job."""
 
     def __init__(self, path: Path) -> None:
         if not path.is_file():
@@ -236,7 +238,7 @@ class LedgerReader:
         _check_format(self._db, path)
 
     def entries(self, after: int = 0) -> list[Entry]:
-        """The entries with a sequence above `after`, oldest first."""
+        """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
     def verify(self) -> Verification:
@@ -259,16 +261,18 @@ class LedgerReader:
 
 def _connect(path: Path, *, read_only: bool) -> sqlite3.Connection:
     if not read_only:
-        # The controller writes from one helper thread and reads from others, never at the same time as it writes.
+        # The controller writes from one helper thread and reads from others, but never concurrently.
         return sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=5.0)
     if not os.access(path, os.R_OK):
         raise NotForYou(path)
     file = path.resolve()
     log = file.with_name(f"{file.name}-wal")
-    for suffix in ("?mode=ro", "?mode=ro&immutable=1"):  # the second: a finished ledger on a read-only disk
-        if "immutable" in suffix and log.exists() and log.stat().st_size:  # it would be read without its end
+    for suffix in ("?mode=ro", "?mode=ro&immutable=1"):  # immutable: a finished ledger on a read-only disk
+        if (
+            "immutable" in suffix and log.exists() and log.stat().st_size
+        ):  # immutable mode would ignore the WAL
             raise UsageError(
-                f"cannot read {path} and the log beside it here: copy both to where you may write"
+                f"cannot read {path} and its write-ahead log here: copy both to a writable directory"
             )
         db = sqlite3.connect(file.as_uri() + suffix, uri=True, isolation_level=None, timeout=5.0)
         db.text_factory = _text
@@ -284,7 +288,7 @@ def _connect(path: Path, *, read_only: bool) -> sqlite3.Connection:
 
 
 def _text(stored: bytes) -> str:
-    """What is no UTF-8 was altered, and its hash says so."""
+    """Decode leniently. Invalid UTF-8 means that the entry was altered, which the hash check reports."""
     return stored.decode("utf-8", "replace")
 
 
@@ -310,7 +314,7 @@ def _not_usable(path: Path, error: Exception) -> UsageError:
 
 
 def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
-    """Sequence and hash of the newest entry; 0 and "" if the ledger has lost it."""
+    """Return the latest entry's sequence and hash, or (0, "") if the head row is missing."""
     found = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone()
     return (0, "") if found is None else (int(found[0]), str(found[1]))
 
@@ -324,8 +328,8 @@ def _select(db: sqlite3.Connection, after: int) -> list[Entry]:
 
 
 def _verify(db: sqlite3.Connection) -> Verification:
-    """Walk the chain once. The first entry that does not fit is named, with what is wrong about it."""
-    db.execute("BEGIN")  # one snapshot of both tables, though the writer may go on
+    """Verify the chain and report the first invalid entry."""
+    db.execute("BEGIN")  # one snapshot of both tables, even while the writer appends
     try:
         entries = _select(db, 0)
         head_sequence, head_hash = _read_head(db)

@@ -1,1 +1,3 @@
-"""What watches machines: health sources, each one system's view turned into signals. It decides nothing."""
+"""Node health monitoring. Each source turns one system's data into signals; the policy in the core acts on
+them.
+"""

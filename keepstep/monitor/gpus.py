@@ -1,6 +1,6 @@
-"""The GPUs of this machine in the order in which CUDA counts them: from NVIDIA's driver, else from /proc.
+"""Lists this machine's GPUs in CUDA's order, using the NVIDIA driver and falling back to /proc.
 
-Only the driver knows which of them a container or a batch job may use; /proc lists all.
+Only the driver knows which GPUs a container or batch job may use; /proc lists all of them.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _UUID = re.compile(r"^GPU UUID:\s*(GPU-\S+)", re.MULTILINE)
 
 
 def cards(folder: Path = GPUS) -> tuple[Card, ...]:
-    """All that can be found; a `folder` other than the usual one is believed before the driver."""
+    """Return all GPUs. If `folder` is not the default, read it instead of querying the driver."""
     found: list[Card] = []
     if folder == GPUS:
-        # A driver that hangs must not take along who only asks for the order.
+        # Query in a thread, so that a hung driver does not block the caller.
         asking = threading.Thread(target=_ask_driver, args=(found,), name="health-gpus", daemon=True)
         asking.start()
         asking.join(DRIVER_TIMEOUT_S)
@@ -31,13 +31,17 @@ def cards(folder: Path = GPUS) -> tuple[Card, ...]:
 
 
 def bus_of(address: str) -> str:
-    """0000:3b:00 for every way to write it (the domain has 4 or 8 digits, the function may be left out)."""
+    """Normalize a PCI address to the form 0000:3b:00. The domain may have 4 or 8 digits; the function is
+    optional.
+    """
     domain, bus, device = address.lower().split(".")[0].split(":")
     return f"{int(domain, 16):04x}:{bus}:{device}"
 
 
 def _ask_driver(found: list[Card]) -> None:
-    """Empty without a driver, or with one that does not tell the addresses."""
+    """Append the driver's GPUs to `found`. Appends nothing if the driver is missing or reports no PCI
+    addresses.
+    """
     try:
         import pynvml as nvml
     except ImportError:

@@ -1,8 +1,7 @@
-"""Lines that somebody else writes: a log file followed across rotation, and the kernel's ring buffer.
+"""Input helpers for health sources: follow a log file or the kernel ring buffer, and fetch text from a URL or
+file.
 
-Both begin at the end: what was there before the watch is history. A line is given once, when it is whole.
-
-Text from a URL or a file of this machine, with a bound and a deadline; no proxy is asked.
+The log readers start at the end and yield each line once, when it is complete.
 """
 
 from __future__ import annotations
@@ -16,51 +15,51 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 MAX_LINE_BYTES = 8192
-MAX_READ_BYTES = 1 << 20  # of a file at one poll: a flood is read over several
+MAX_READ_BYTES = 1 << 20  # per poll; a burst is spread over several polls
 MAX_RECORDS = 10_000
 
 
 class FileLines:
-    """Follows a file by name, through rename-and-create, copy-and-truncate and a time without any file."""
+    """Follows a file by name, across rotation by rename or by truncation, and while the file is missing."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._descriptor = -1
         self._partial = b""
-        self._skipping = False  # within a line that was too long
+        self._skipping = False  # discarding the rest of an overlong line
 
     def open(self) -> None:
-        """Stand at its end. Raises OSError when it cannot be read."""
+        """Open the file and seek to its end. Raises OSError if it is unreadable."""
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def new(self) -> Iterator[str]:
-        """The lines that became whole since the last call."""
+        """Yield the lines completed since the last call."""
         if self._descriptor >= 0:
             if os.fstat(self._descriptor).st_size < os.lseek(self._descriptor, 0, os.SEEK_CUR):
-                os.lseek(self._descriptor, 0, os.SEEK_SET)  # truncated: what follows is new
+                os.lseek(self._descriptor, 0, os.SEEK_SET)  # the file was truncated
                 self._partial, self._skipping = b"", False
-            # The rest of an old file comes before a new one's beginning.
+            # Finish the old file before starting a new one.
             yield from self._read()
         if self._replaced():
             if self._partial and not self._skipping:
-                yield self._partial.decode("utf-8", "replace")  # nobody will complete it
+                yield self._partial.decode("utf-8", "replace")  # this line will never be completed
             self._partial, self._skipping = b"", False
             self.close()
             try:
                 self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             except OSError:
-                return  # it will come
+                return  # retry on the next poll
             yield from self._read()
 
     def close(self) -> None:
-        """No file is open afterwards."""
+        """Close the file if it is open."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
     def _replaced(self) -> bool:
-        """Whether another file has the name now; one that was read only in part is finished first."""
+        """Return whether the path now refers to another file and the old one has been read to its end."""
         try:
             there = os.stat(self._path)
         except OSError:
@@ -87,19 +86,19 @@ class FileLines:
 
 
 class KernelRing:
-    """/dev/kmsg: one record a read; those that were overwritten unread are lost, and the next is there."""
+    """Reads /dev/kmsg, one record per read. Records that were overwritten before being read are skipped."""
 
     def __init__(self, path: Path = Path("/dev/kmsg")) -> None:
         self._path = path
         self._descriptor = -1
 
     def open(self) -> None:
-        """Stand at its end. Raises OSError without the permission (CAP_SYSLOG, where dmesg is restricted)."""
+        """Open and seek to the end. Raises OSError without permission (CAP_SYSLOG, if dmesg is restricted)."""
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def new(self) -> Iterator[str]:
-        """The messages since the last call."""
+        """Yield the messages logged since the last call."""
         for _ in range(MAX_RECORDS):
             try:
                 record = os.read(self._descriptor, MAX_LINE_BYTES)
@@ -113,7 +112,7 @@ class KernelRing:
             yield text.partition("\n")[0]
 
     def close(self) -> None:
-        """Not open afterwards."""
+        """Close the device if it is open."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -124,9 +123,12 @@ TIMEOUT_S = 10.0
 
 
 def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: Path | None = None) -> str:
-    """`authority`: whose certificates a https server must show. Raises OSError with one line."""
+    """Read text from a URL or local file, with size and time limits and without a proxy. Raises OSError.
+
+    `authority` is the CA file used to verify an HTTPS server.
+    """
     if not where.startswith(("http://", "https://")):
-        descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a pipe would wait for ever
+        descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block forever
         with os.fdopen(descriptor, "rb") as file:
             return _bounded(file.read(MOST_BYTES + 1), where)
     context = ssl.create_default_context(cafile=authority) if authority is not None else None
@@ -142,7 +144,7 @@ def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: 
             while len(data) <= MOST_BYTES and (part := answer.read1(1 << 16)):
                 data += part
                 if time.monotonic() > until_s:
-                    raise TimeoutError(f"{where} is not through after {TIMEOUT_S:g} s")
+                    raise TimeoutError(f"reading {where} timed out after {TIMEOUT_S:g} s")
     except http.client.HTTPException as error:
         raise OSError(f"{where}: {error!r}") from None
     return _bounded(bytes(data), where)
@@ -150,5 +152,5 @@ def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: 
 
 def _bounded(data: bytes, where: str) -> str:
     if len(data) > MOST_BYTES:
-        raise OSError(f"{where} says more than {MOST_BYTES >> 20} MiB")
+        raise OSError(f"{where} is larger than {MOST_BYTES >> 20} MiB")
     return data.decode("utf-8", "replace")

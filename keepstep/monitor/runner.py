@@ -1,7 +1,7 @@
-"""Polls sources, each on a thread of its own: a driver that hangs takes its source along, nothing else.
+"""Polls each health source in its own thread, so that a hung driver blocks only that source.
 
-What they say goes through one bounded queue to the agent's loop. A source that fails or hangs is told of as
-a signal of its own, kind "source"; it does not know what a signal means.
+Signals reach the agent's event loop through one bounded queue and are not interpreted here. A source that
+fails or hangs is reported with a signal of kind "source".
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from keepstep.core.events import HealthSeen, SignalSeen
 from keepstep.monitor.source import NotHereError, Source
 
-MAX_WAITING = 2048  # signals that the loop has not taken yet; the oldest go first
-MAX_SIGNALS = 256  # in one message
+MAX_WAITING = 2048  # queued signals; the oldest are dropped first
+MAX_SIGNALS = 256  # per message
 MAX_OF_A_POLL = 1024
 DEADLINE_S = 20.0
 LOOK_S = 1.0
@@ -28,9 +28,10 @@ log = logging.getLogger(__name__)
 
 
 class Watch:
-    """The sources of one node. `run` polls until cancelled.
+    """Runs the health sources of one node. `run` polls until cancelled.
 
-    `asked`: sources that the user named; what one of those lacks is said, of the others it is only shown.
+    `asked` lists the sources that the user requested explicitly. If one of those is unavailable, a warning is
+    logged; for the others, this only appears in the health report.
     """
 
     def __init__(
@@ -53,13 +54,13 @@ class Watch:
         self._hanging: set[str] = set()
 
     async def run(self, send: Callable[[HealthSeen], None]) -> None:
-        """Poll until cancelled; whatever is there goes out in messages of at most MAX_SIGNALS."""
+        """Poll until cancelled, and send the signals in messages of at most `MAX_SIGNALS`."""
         self._loop = asyncio.get_running_loop()
         for runner in self._runners:
             runner.thread.start()
         try:
             while True:
-                # Not wait_for: in Python 3.11 it swallows a cancellation that meets the event.
+                # In Python 3.11, wait_for swallows a cancellation that coincides with the event.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_S):
                         await self._filled.wait()
@@ -77,7 +78,7 @@ class Watch:
             for runner in self._runners:
                 runner.stop.set()
             deadline_s = time.monotonic() + CLOSE_TIMEOUT_S
-            for runner in self._runners:  # daemons: one that hangs is left behind
+            for runner in self._runners:  # these are daemon threads, so a hung one is abandoned
                 runner.thread.join(max(0.0, deadline_s - time.monotonic()))
 
     # ---- called from the threads ------------------------------------------------------------------
@@ -89,12 +90,12 @@ class Watch:
                 break
             self._waiting.append(signal)
         if loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+            with contextlib.suppress(RuntimeError):  # the loop has been closed
                 loop.call_soon_threadsafe(self._filled.set)
 
     def _state(self, source: str, severity: str, detail: str) -> None:
-        """How a source itself is."""
-        if severity != "info" or (detail.startswith("lacks") and source in self._asked):
+        """Report the status of a source itself."""
+        if severity != "info" or (detail.startswith("requires") and source in self._asked):
             self._say(f"health source {source}: {detail}", "warning")
         else:
             log.info("health source %s: %s", source, detail)
@@ -112,14 +113,14 @@ class Watch:
             hangs = began_s is not None and now_s - began_s > self._deadline_s
             if hangs and name not in self._hanging:
                 self._hanging.add(name)
-                self._state(name, "warn", f"has not answered for {self._deadline_s:g} s")
+                self._state(name, "warn", f"has not responded for {self._deadline_s:g} s")
             elif not hangs and name in self._hanging:
                 self._hanging.discard(name)
-                self._state(name, "info", "answers again")
+                self._state(name, "info", "is responding again")
 
 
 class _Runner:
-    """One source on its thread. `began_s`: when the call under way began."""
+    """Runs one source in a thread. `began_s` is the start time of the call in progress, if any."""
 
     def __init__(
         self,
@@ -138,12 +139,12 @@ class _Runner:
         try:
             self.began_s = time.monotonic()
             self.source.start()
-            self._state(self.source.name, "info", "works")
+            self._state(self.source.name, "info", "running")
             while not self.stop.is_set():
                 self._poll()
                 self.stop.wait(self.source.interval_s)
         except NotHereError as error:
-            self._state(self.source.name, "info", f"lacks {error}")
+            self._state(self.source.name, "info", f"requires {error}")
         except Exception as error:
             log.debug("health source %s", self.source.name, exc_info=True)
             self._state(self.source.name, "warn", f"cannot start: {_words(error)}")
@@ -152,21 +153,21 @@ class _Runner:
             try:
                 self.source.close()
             except Exception:
-                log.debug("health source %s does not close", self.source.name, exc_info=True)
+                log.debug("failed to close health source %s", self.source.name, exc_info=True)
 
     def _poll(self) -> None:
         self.began_s = time.monotonic()
         try:
             self._put(list(self.source.poll(self.began_s)))
-        except Exception as error:  # one bad reading must not end the watch; it is told once per kind
+        except Exception as error:  # keep polling; each distinct error is reported once
             log.debug("health source %s", self.source.name, exc_info=True)
             if (words := _words(error)) != self._failing:
                 self._failing = words
-                self._state(self.source.name, "warn", f"fails: {words}")
+                self._state(self.source.name, "warn", f"failed: {words}")
         else:
             if self._failing:
                 self._failing = ""
-                self._state(self.source.name, "info", "works again")
+                self._state(self.source.name, "info", "running again")
         finally:
             self.began_s = None
 

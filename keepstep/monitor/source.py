@@ -1,4 +1,4 @@
-"""What every health source is: a name, what it needs, and three calls; and what the sources share."""
+"""The interface of a health source, and helpers shared by the sources."""
 
 from __future__ import annotations
 
@@ -11,19 +11,23 @@ from keepstep.core.events import OTHERS, SignalSeen
 
 
 class NotHereError(Exception):
-    """A source lacks what it needs on this machine; the text is one line for people."""
+    """A source's requirement is not met on this machine. The message names the requirement, such as "an
+    NVIDIA GPU".
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The node that is watched. `visible`: what its workers' CUDA_VISIBLE_DEVICES names; None: every GPU."""
+    """The monitored node. `visible` is its workers' CUDA_VISIBLE_DEVICES, or None for all GPUs."""
 
     node: str
     slots: int = 1
     visible: tuple[str, ...] | None = None
 
     def about(self, card: Card | None, signal: SignalSeen) -> SignalSeen:
-        """The signal with the slot of the GPU that it is about. One that no slot uses is nothing to be loud about."""
+        """Return the signal with the GPU's slot filled in. Signals about a GPU that no slot uses are
+        downgraded to info.
+        """
         slot, whose = slot_of(card, self.slots, self.visible)
         severity = "info" if whose == OTHERS else signal.severity
         return replace(signal, slot=slot, whose=whose, severity=severity)
@@ -31,22 +35,25 @@ class Place:
 
 @dataclass(slots=True)
 class Rises:
-    """What was counted at the reading before; a counter that was reset begins anew."""
+    """Tracks how much counters increase between readings. A counter that was reset counts from zero."""
 
     last: dict[Hashable, float] = field(default_factory=dict)
 
     def rose(self, counter: Hashable, value: float) -> float:
-        """By how much; 0 at the first reading."""
+        """Return the increase since the previous reading, or 0 for the first reading."""
         before = self.last.get(counter, value)
         self.last[counter] = value
         return value - before if value >= before else value
 
 
 class Source(Protocol):
-    """One system's view. All three calls come from the same thread; any may take long, none may be endless.
+    """A source of health signals. Its methods are called from one thread; they may be slow but must not block
+    forever.
 
-    `needs`: one line for the docs. `kinds`: of signals that it sends, each in a few words; "*": any that
-    somebody thinks of. `interval_s`: between two polls.
+    Attributes:
+        needs: The source's requirements, in one line for the documentation.
+        kinds: A short description of each signal kind that it sends. "*" stands for user-defined kinds.
+        interval_s: The time between polls.
     """
 
     name: str
@@ -55,17 +62,17 @@ class Source(Protocol):
     interval_s: float
 
     def start(self) -> None:
-        """Look whether it can work here. Raises NotHereError."""
+        """Check the requirements and acquire resources. Raises NotHereError if the source cannot run here."""
 
     def poll(self, now_s: float) -> Iterable[SignalSeen]:
-        """What is to be told now; `now_s` is monotonic."""
+        """Return the current signals. `now_s` is a monotonic time."""
 
     def close(self) -> None:
-        """Give back what was opened; after a failed start, too."""
+        """Release resources. Also called after a failed `start`."""
 
 
 def judged(value: float, warn: float, critical: float | None = None) -> str:
-    """The severity of a value by its limits."""
+    """Return the severity of a value given its thresholds."""
     if critical is not None and value >= critical:
         return "critical"
     return "warn" if value >= warn else "info"

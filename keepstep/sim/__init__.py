@@ -1,1 +1,1 @@
-"""A virtual cluster that runs the very same core as the real shells, with faults by seed."""
+"""A deterministic cluster simulator that runs the production state machines with seeded fault injection."""

@@ -1,4 +1,4 @@
-"""`python -m keepstep.sim`: many seeds, or one with its whole trace."""
+"""`python -m keepstep.sim`: run many seeds, or one seed with its full trace."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from keepstep.sim.run import run_seed, sweep
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Exit code 0 when every promise held, 1 when a seed broke one, 2 for wrong arguments."""
+    """Return 0 if all invariants held, 1 if a seed violated one, and 2 for invalid arguments."""
     parser = argparse.ArgumentParser(
-        prog="python -m keepstep.sim", description="A virtual cluster that runs the shipped core."
+        prog="python -m keepstep.sim", description="Run the production state machines in a simulated cluster."
     )
-    parser.add_argument("--seeds", type=int, default=10_000, help="how many seeds (default 10000)")
+    parser.add_argument("--seeds", type=int, default=10_000, help="number of seeds (default 10000)")
     parser.add_argument("--first", type=int, default=0, help="the first seed (default 0)")
-    parser.add_argument("--seed", type=int, help="only this seed")
-    parser.add_argument("--trace", action="store_true", help="with --seed: print what happened")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--trace", action="store_true", help="with --seed: print the event trace")
     parser.add_argument("--processes", type=int, default=min(os.cpu_count() or 1, 16))
     parser.add_argument(
-        "--month", action="store_true", help="a month of a large job instead, at published failure rates"
+        "--month", action="store_true", help="simulate a month of a large job at published failure rates"
     )
     parser.add_argument("--ranks", type=int, default=16_384, help="with --month (default 16384)")
     parser.add_argument("--spares", type=int, default=64, help="with --month (default 64)")
     parser.add_argument("--days", type=float, default=30.0, help="with --month (default 30)")
-    parser.add_argument("--json", action="store_true", help="with --month: the figures as JSON")
+    parser.add_argument("--json", action="store_true", help="with --month: print the results as JSON")
     arguments = parser.parse_args(argv)
     if arguments.month:
         return _month(arguments)
@@ -46,7 +46,7 @@ def _one(seed: int, trace: bool) -> int:
     outcome = run_seed(seed, trace=trace)
     for line in outcome.trace:
         print(line)
-    result = f"BROKEN: {outcome.violation}" if outcome.violation else "every promise held"
+    result = f"FAILED: {outcome.violation}" if outcome.violation else "all invariants held"
     print(
         f"seed {seed} ({outcome.name}): {outcome.events} events, {outcome.generations} generations: {result}"
     )
@@ -60,7 +60,7 @@ def _month(arguments: argparse.Namespace) -> int:
     try:
         came = MonthCluster(month, print if arguments.trace else lambda text: None).run()
     except (Violation, InvariantError) as broken:
-        print(f"BROKEN: {broken}")
+        print(f"FAILED: {broken}")
         return 1
     figures = {
         "month_failures": came.failure_count,
@@ -79,10 +79,10 @@ def _month(arguments: argparse.Namespace) -> int:
     print(
         f"{month.days:g} days of {month.ranks} ranks and {month.spares} spares: {came.failure_count} failures "
         f"({', '.join(f'{name} {count}' for name, count in came.failures.most_common())}), "
-        f"{came.incidents} incidents, training stood for {came.stalled_s:.0f} s "
+        f"{came.incidents} incidents, training stalled for {came.stalled_s:.0f} s "
         f"({came.stalled_s / (month.days * DAY_S):.3%}), at least {came.least_spares} spares were ready; "
         f"{came.events} events in {came.took_s:.1f} s, {came.peak_bytes / 1e9:.2f} GB, slowest decision "
-        f"{came.slowest_decision_s * 1e3:.1f} ms: every promise held"
+        f"{came.slowest_decision_s * 1e3:.1f} ms: all invariants held"
     )
     return 0
 
@@ -98,13 +98,13 @@ def _many(seeds: range, processes: int) -> int:
         )
         if outcome.violation:
             print(
-                f"seed {outcome.seed} ({outcome.name}) BROKEN: {outcome.violation}\n  {outcome.repeat_with}"
+                f"seed {outcome.seed} ({outcome.name}) FAILED: {outcome.violation}\n  {outcome.repeat_with}"
             )
             return 1
     took_s = time.monotonic() - began_s
     print(
-        f"{count} seeds, {events} events, {generations} generations in {took_s:.1f} s: every promise held, "
-        f"every job finished"
+        f"{count} seeds, {events} events, {generations} generations in {took_s:.1f} s: all invariants "
+        "held, all jobs finished"
     )
     return 0
 

@@ -1,6 +1,7 @@
-"""Fill jobs in the virtual cluster, and the promise about them: no worker is given a rank beside one.
+"""Simulated backfill jobs, and the invariant that no worker gets a rank on a slot where one runs.
 
-Half of the stories of seeds have some. They start, end by themselves or when told, and are lost with their node.
+Half of the random scenarios have backfill jobs. They exit on their own or when stopped, and are lost with
+their node.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ MOST = 3
 
 
 class Fills:
-    """What runs where. `queue` draws from a generator of its own: the stories stay as they are."""
+    """Tracks running backfill jobs. Uses its own random generator, so that it does not perturb the scenario."""
 
     def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
         self._rng = Random(cluster.story.seed ^ 0xF111)
-        self._runs: dict[tuple[str, int], tuple[int, int]] = {}  # (node, slot) -> fill, run
+        self._runs: dict[tuple[str, int], tuple[int, int]] = {}  # (node, slot) -> (job, run)
         self._members: set[int] = set()
         self.started = 0
 
     def queue(self) -> None:
-        """Somebody adds some, at moments of the first second or later."""
+        """Schedule random backfill submissions within the first five seconds."""
         if self._rng.random() < 0.5 and not self._cluster.story.cues:
             for number in range(self._rng.randint(1, MOST)):
                 event = BackfillAdded(
@@ -39,20 +40,22 @@ class Fills:
                 self._cluster.agenda.after(after_s, partial(self._add, event))
 
     def _add(self, event: BackfillAdded) -> None:
-        if self._cluster.controller is not None:  # else whoever asks is told that nobody answers
+        if self._cluster.controller is not None:  # otherwise the request fails
             self._cluster.hear(event)
 
     def known(self, node: str) -> dict[int, int]:
-        """What a node's agent says when it connects."""
+        """Return the running backfill jobs that a node's agent reports when it connects."""
         return {fill: run for (at, _), (fill, run) in self._runs.items() if at == node}
 
     def carry_out(self, action: StartBackfill | StopBackfill) -> None:
-        """At the agent, as soon as it hears of it."""
+        """Execute an action on the agent."""
         cluster = self._cluster
         if isinstance(action, StartBackfill):
             here = action.node, action.slot
             if here in self._runs:
-                raise Violation(f"fill job {action.fill} starts on {here}, where {self._runs[here]} runs")
+                raise Violation(
+                    f"backfill job {action.fill} started on {here}, where {self._runs[here]} is running"
+                )
             self._runs[here] = action.fill, action.run
             self.started += 1
             if self._rng.random() < 0.3:
@@ -69,7 +72,7 @@ class Fills:
     def _end(self, place: tuple[str, int], fill: int, run: int, status: int) -> None:
         if self._runs.get(place) == (fill, run):
             del self._runs[place]
-            self._cluster.tell(f"fill job {fill} has left {place}")
+            self._cluster.tell(f"backfill job {fill} exits on {place}")
             self._tell(place[0], BackfillEnded(fill=fill, run=run, status=status))
 
     def _tell(self, node: str, event: BackfillEnded) -> None:
@@ -80,14 +83,14 @@ class Fills:
             cluster.deliver(event, Channel(cluster.agenda))
 
     def lose(self, node: str) -> None:
-        """The machine is gone, or nobody can say what runs there."""
+        """Forget the backfill jobs of a node whose machine or agent has died."""
         for place in [place for place in self._runs if place[0] == node]:
             del self._runs[place]
 
     def check(self, generation: Generation) -> None:
-        """A map is written down: whoever is new in it has its slot for itself."""
+        """Check that no new member of a persisted generation shares its slot with a backfill job."""
         for number in set(generation.members) - self._members:
             worker = self._cluster.workers[number]
             if (run := self._runs.get((worker.node, worker.slot))) is not None:
-                raise Violation(f"worker {number} is given a rank beside fill job {run[0]}")
+                raise Violation(f"worker {number} got a rank on the slot of backfill job {run[0]}")
         self._members.update(generation.members)

@@ -1,7 +1,8 @@
-"""The virtual cluster: agents, processes, messages and the shipped controller, in virtual time.
+"""The simulated cluster: agents, processes, messages and the production controller state machine, in virtual
+time.
 
-It plays what the shells do: carries actions out, keeps a ledger that survives the controller, and
-reports deaths. Mishaps come from the story; delays from the same seeded generator.
+It stands in for the I/O layers: it executes actions, keeps a ledger that survives controller crashes, and
+reports process exits. Faults come from the scenario, and delays from a generator with the same seed.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ MOST_EVENTS = 30_000
 
 
 class Cluster:
-    """One run of a story. `run` returns when the job has ended, or raises Violation."""
+    """One run of a scenario. `run` returns when the job ends, or raises Violation."""
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class Cluster:
             start_failure_limit=1_000,
             same_map_limit=100,
             nodes=len(self.nodes),
-            # Ranks on each: a node that is lost takes some along.
+            # Spread the ranks, so that losing a node always loses some.
             ranks_per_node=-(-story.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0,
         )
         self.controller: JobMachine | None = job_machine(self.config)
@@ -110,7 +111,7 @@ class Cluster:
     # ---- running --------------------------------------------------------------------------------
 
     def run(self) -> EndJob:
-        """First any faults, and safety holds; then the faults stop, and training must finish."""
+        """Run to the end. Safety must hold during the faults, and training must finish after they stop."""
         for node in self.nodes:
             self._send(self.channels[node], partial(self.hear, joined(self, node)))
         self.fills.queue()
@@ -119,10 +120,12 @@ class Cluster:
             while self.mishaps and self.mishaps[0].at_event <= self.events:
                 befall(self, self.mishaps.pop(0))
             if not self.agenda.run_next():
-                raise Violation(f"nothing can happen any more: training does not resume ({self._picture()})")
+                raise Violation(
+                    f"deadlock: no events are pending and training has not resumed ({self._picture()})"
+                )
             self.events += 1
             if self.agenda.now_s - self.last_mishap_s > PATIENCE_S or self.events > MOST_EVENTS:
-                raise Violation(f"the faults have stopped, training does not resume ({self._picture()})")
+                raise Violation(f"training did not resume after the last fault ({self._picture()})")
         self._check_end(self.end)
         return self.end
 
@@ -130,7 +133,7 @@ class Cluster:
         assert self.controller is not None
         newest = self.controller.state.newest
         assert newest is not None
-        # A death after the last step is not made good: the script may have had work of its own there.
+        # A death after the last step is not recovered, because the script may have been doing its own work.
         state = self.controller.state
         last = [*newest.ranks, *state.cut_short.values()]
         excused = state.finishing and any(
@@ -139,10 +142,10 @@ class Cluster:
         )
         if end.exit_code != 0 and not excused:
             raise Violation(f"the job ended with code {end.exit_code}: {end.reason}")
-        # Whoever passed the last gate proves that all ranks of its generation had every step.
+        # A worker that passed the last commit barrier proves that all ranks of its generation had every step.
         finished = [worker for worker in self.workers.values() if worker.finished]
         if not finished:
-            raise Violation("the job ended well, but no worker passed the last gate")
+            raise Violation("the job succeeded, but no worker passed the last commit barrier")
         for worker in finished:
             if worker.content is None or worker.torn or len(worker.content) != self.story.steps:
                 raise Violation(
@@ -158,10 +161,12 @@ class Cluster:
         newest = self.controller.state.newest
         return f"generation {newest.number if newest else None} {newest.ranks if newest else ()}, workers {workers}"
 
-    # ---- chance and time ------------------------------------------------------------------------
+    # ---- randomness and time --------------------------------------------------------------------
 
     def delay(self, most_s: float) -> float:
-        """Mostly short, sometimes much longer: orders of any kind must come about."""
+        """Draw a delay that is usually below `most_s` but sometimes five times longer, to exercise all
+        orderings.
+        """
         part = self.rng.random()
         return most_s * (part if self.rng.random() < 0.8 else 5.0 * part)
 
@@ -169,7 +174,9 @@ class Cluster:
         return self.rng.random() < probability
 
     def later(self, worker: api.Worker, delay_s: float, errand: Callable[[], None]) -> None:
-        """An errand of a process: void when it is dead by then, put off while it is stopped."""
+        """Schedule a callback in a worker. It is dropped if the worker has died, and deferred while it is
+        stopped.
+        """
 
         def run() -> None:
             if not worker.alive:
@@ -191,9 +198,9 @@ class Cluster:
     # ---- messages -------------------------------------------------------------------------------
 
     def report(self, worker: api.Worker, event: Event) -> None:
-        """A worker's word to the controller, through its agent; in the order in which it speaks."""
+        """Send a worker's event to the controller through its agent, preserving order."""
         if worker.node in self.reach.cut:
-            return  # whoever is cut off says it again, or is told what happened meanwhile
+            return  # after the partition, the worker resends it or learns what happened
         if self.reach.away(worker.node):
             self.reach.hold(worker.node, lambda: self.deliver(event, worker.channel))
         else:
@@ -203,11 +210,11 @@ class Cluster:
         channel.send(self.delay(0.01), lambda: self.hear(event))
 
     def hear(self, event: Event) -> None:
-        """The controller's shell hands an event to the core."""
+        """Pass an event to the controller's state machine and execute the actions."""
         if self.end is not None:
             return
         if self.controller is None:
-            # What agents say waits for the next controller; what its own shell sees does not.
+            # Agent reports wait for the next controller. The controller's own observations are lost.
             if not isinstance(
                 event, (AgentJoined, AgentDisconnected, HeartbeatLate, HeartbeatMissed, ProbeAnswered)
             ):
@@ -217,7 +224,7 @@ class Cluster:
         if not isinstance(event, Ticked):
             self._tell_event(event)
         if self.crash_pending and actions:
-            # It dies in the middle of carrying out what it decided.
+            # Crash partway through executing the actions.
             self.crash_pending = False
             self._carry_out(actions[: self.rng.randint(0, len(actions))])
             if self.end is None:
@@ -228,10 +235,10 @@ class Cluster:
 
     def _tell_event(self, event: Event) -> None:
         if isinstance(event, WorkerExited):
-            ends = "exited" if event.gone else "ends"
-            self.tell(f"controller hears that w{event.worker} {ends} with status {event.status}")
+            ends = "exited" if event.gone else "is exiting"
+            self.tell(f"controller learns that w{event.worker} {ends} with status {event.status}")
         elif isinstance(event, WorkerSuspected):
-            self.tell(f"controller hears that w{event.worker} is suspected: {event.reason}")
+            self.tell(f"controller learns that w{event.worker} is suspected: {event.reason}")
 
     def _set_alarm(self) -> None:
         if self.controller is None or self.end is not None:
@@ -246,7 +253,7 @@ class Cluster:
         if ticket == self.ticket and self.controller is not None:
             self.hear(Ticked())
 
-    # ---- the controller's shell -----------------------------------------------------------------
+    # ---- executing controller actions -----------------------------------------------------------
 
     def _carry_out(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -267,7 +274,9 @@ class Cluster:
                 case Probe():
                     answer_probe(self, action)
                 case StartWorker():
-                    if action.node in self.channels:  # else its node is lost, as will be heard
+                    if (
+                        action.node in self.channels
+                    ):  # otherwise the node is lost, which the controller will learn
                         self._to_node(action.node, partial(self._start, action))
                 case StartBackfill() | StopBackfill():
                     self._to_node(action.node, partial(self.fills.carry_out, action))
@@ -290,13 +299,13 @@ class Cluster:
         controller = self.controller
 
         def arrive() -> None:
-            if self.controller is controller:  # what a dead controller had not delivered is lost
+            if self.controller is controller:  # a dead controller's undelivered messages are lost
                 errand()
 
         channel.send(self.delay(0.01), arrive)
 
     def _to_node(self, node: str, errand: Callable[[], None]) -> None:
-        # What an agent could not hear is void: the core says it again when it is back.
+        # Drop messages to a disconnected agent. The core resends them when it reconnects.
         if node in self.channels and not self.reach.away(node):
             self._send(self.channels[node], errand)
 
@@ -309,7 +318,7 @@ class Cluster:
             )
 
     def _to_process(self, number: int) -> None:
-        """SIGKILL reaches stopped processes as well; evidence may be taken first."""
+        """Kill a worker after a delay for collecting diagnostics. SIGKILL also reaches stopped processes."""
         worker = self.workers.get(number)
         if worker is not None:
             self._to_node(
@@ -324,7 +333,7 @@ class Cluster:
 
     def _start(self, action: StartWorker) -> None:
         if action.worker in self.workers:
-            raise Violation(f"worker number {action.worker} is given twice")
+            raise Violation(f"worker number {action.worker} was assigned twice")
         if action.node not in self.channels:
             return
         taken = [
@@ -333,7 +342,7 @@ class Cluster:
             if w.alive and (w.node, w.slot) == (action.node, action.slot)
         ]
         if taken:
-            raise Violation(f"worker {action.worker} starts on the slot of living worker {taken[0]}")
+            raise Violation(f"worker {action.worker} started on the slot of live worker {taken[0]}")
         worker = VirtualWorker(self, self.worker_machine(action.worker), action.node, action.slot)
         self.workers[action.worker] = worker
         self.tell(f"w{worker.number} starts on slot {action.slot} of {action.node}: {action.reason}")
@@ -342,7 +351,7 @@ class Cluster:
     def room(self, generation: Generation) -> Room:
         return self.rooms.setdefault(generation.number, Room(self, generation))
 
-    # ---- deaths and other mishaps ---------------------------------------------------------------
+    # ---- exits and crashes ----------------------------------------------------------------------
 
     def exit(self, worker: api.Worker, status: int) -> None:
         if not worker.alive:
@@ -350,19 +359,21 @@ class Cluster:
         worker.alive, worker.status = False, status
         if worker.room is not None:
             worker.room.leave(worker)
-        self.tell(f"w{worker.number} is gone (status {status})")
+        self.tell(f"w{worker.number} exits (status {status})")
         event = WorkerExited(
             worker=worker.number,
             status=status,
             step=worker.machine.step_count,
-            phase="DONE" if worker.finished else "GATE",  # all that the end of a job wants to know
+            phase="DONE" if worker.finished else "GATE",  # enough for the job's shutdown logic
             published=page_published(self, worker),
         )
         channel = Channel(self.agenda) if status < 0 else worker.channel
         if self.reach.away(worker.node):
             self.reach.hold(worker.node, lambda: self.deliver(event, channel))
         elif worker.node in self.channels:
-            if status < 0 and self.story.seed % 3:  # the kernel takes its time with the rest
+            if (
+                status < 0 and self.story.seed % 3
+            ):  # the agent sees the exit begin before the kernel finishes teardown
                 self.hear(replace(event, gone=False))
             self.deliver(event, channel)
 
@@ -373,7 +384,7 @@ class Cluster:
         self.agenda.after(self.delay(1.0), self._restart_controller)
 
     def _say_again(self) -> None:
-        """Agents repeat what was said of the newest generation: the dead controller may not have heard it."""
+        """Resend the Resumed reports of the latest generation, which the crashed controller may have missed."""
         newest = self.controller.state.newest if self.controller is not None else None
         for worker in list(self.workers.values()):
             back = newest is not None and worker.alive and worker.resumed_in == newest.number
@@ -382,7 +393,7 @@ class Cluster:
                 self.hear(Resumed(worker=worker.number, generation=worker.resumed_in, step=step))
 
     def _restart_controller(self) -> None:
-        self.tell("the controller is back and reads its ledger")
+        self.tell("the controller restarts and reads its ledger")
         self.controller = self.job_machine.resume(self.config, self.ledger)
         for node in self.channels:
             if not self.reach.away(node):

@@ -1,7 +1,7 @@
-"""What the members of one generation share: barrier, votes, collectives and copies.
+"""Simulated communication within one generation: rendezvous, votes, collectives and state transfers.
 
-A collective completes when every player has contributed; each then sees success, sees failure or
-sees nothing, one by one and on its own, as on a real network.
+A collective completes when every rank has contributed. As on a real network, each rank then independently
+sees success, failure or nothing.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from keepstep.core.worker.recovery_plan import verdict
 from keepstep.sim import api
 from keepstep.sim.invariants import Violation
 
-FAILURE_SEEN = 0.9  # the rest of the time a member sees nothing and stays until it is interrupted
+FAILURE_SEEN = 0.9  # otherwise a member sees nothing and blocks until it is interrupted
 FAILURE_AFTER_COMPLETION = 0.5
 CONNECT_TIMEOUT_S = 15.0
 
@@ -27,19 +27,23 @@ class Room:
         self.left: set[int] = set()
         self.votes: dict[int, Vote] = {}
         self.contributed: dict[tuple[str, int], dict[int, int]] = {}
-        # Who waits here, and which way its thread was on when it began to.
+        # Blocked worker -> its token when it started to wait.
         self.waiting: dict[int, int] = {}
         self.serving: dict[int, api.Worker] = {}
         self.receiving: dict[int, tuple[int, ...]] = {}
-        self.holding: dict[tuple[int, int], set[int]] = {}  # plan and step -> sources whose targets hold it
+        self.holding: dict[
+            tuple[int, int], set[int]
+        ] = {}  # (plan, step) -> sources whose targets hold that step
 
     @property
     def broken(self) -> bool:
-        """Once all have voted, a donor has no connection to those who train."""
+        """Whether a member has left. After the vote, migration sources do not count: they no longer
+        communicate.
+        """
         voted = len(self.votes) == len(self.generation.members)
         return bool(self.left - self.generation.donors.keys() if voted else self.left)
 
-    # ---- coming and going -----------------------------------------------------------------------
+    # ---- joining and leaving --------------------------------------------------------------------
 
     def arrive(self, worker: api.Worker) -> None:
         self.arrived[worker.number] = worker
@@ -50,7 +54,7 @@ class Room:
                 self._deliver(member, member.connected)
 
     def leave(self, worker: api.Worker) -> None:
-        """The worker died or cut its connections: whoever waits for it may see that."""
+        """Remove a worker that died or closed its connections. Workers that wait for it may see a failure."""
         if worker.number not in self.arrived or worker.number in self.left:
             return
         self.left.add(worker.number)
@@ -61,7 +65,7 @@ class Room:
                 self._may_fail(self.arrived[number])
 
     def fail_one(self, worker: api.Worker) -> None:
-        """A connection breaks though nobody died."""
+        """Break a worker's connection although no process died."""
         self._may_fail(worker, certain=True)
 
     def _may_fail(self, worker: api.Worker, certain: bool = False) -> None:
@@ -77,7 +81,7 @@ class Room:
     def _deliver(self, worker: api.Worker, success: object) -> None:
         token = self.waiting.get(worker.number)
         if token is None:
-            return  # it saw a failure, or went away, before the others were there
+            return  # it failed or left before the others arrived
 
         def deliver() -> None:
             if worker.token != token or worker.number in self.left:
@@ -105,10 +109,12 @@ class Room:
     # ---- collectives ----------------------------------------------------------------------------
 
     def contribute(self, worker: api.Worker, kind: str, step: int, value: int = 0) -> None:
-        """`kind`: "gradients" or "gate" of `step`; a gate's result is the largest value."""
+        """Contribute to the "gradients" or "gate" (commit barrier) collective of `step`. A barrier returns
+        the maximum.
+        """
         contributions = self.contributed.setdefault((kind, step), {})
         if worker.number in contributions:
-            raise Violation(f"worker {worker.number} computes step {step} twice in one generation")
+            raise Violation(f"worker {worker.number} computed step {step} twice in one generation")
         contributions[worker.number] = value
         self._wait(worker)
         if len(contributions) == len(self.generation.ranks):
@@ -120,7 +126,7 @@ class Room:
                 else:
                     self._deliver(member, member.gradients_completed)
 
-    # ---- copies ---------------------------------------------------------------------------------
+    # ---- state transfers ------------------------------------------------------------------------
 
     def serve(self, worker: api.Worker) -> None:
         self.serving[worker.number] = worker
@@ -140,7 +146,7 @@ class Room:
         token = target.token
 
         def whole() -> bool:
-            # A target that has complained meanwhile has given this copy up, as the trainer does.
+            # As in the trainer, a target that has reported a failure abandons the transfer.
             copying = target.machine.phase is WorkerPhase.RECEIVE
             return copying and target.token == token and target.number not in self.left
 

@@ -1,4 +1,4 @@
-"""Virtual time: what is to happen when, in an order that the seed alone decides."""
+"""Virtual time: a deterministic queue of scheduled callbacks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Errand = Callable[[], None]
 
 
 class Agenda:
-    """A queue of errands by time; equal times run in the order of their entry."""
+    """Callbacks ordered by time. Those with equal times run in insertion order."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -24,7 +24,7 @@ class Agenda:
         self.at(self.now_s + delay_s, errand)
 
     def run_next(self) -> bool:
-        """Run the earliest errand; False when there is none."""
+        """Run the earliest callback. Return False if the queue is empty."""
         if not self._queue:
             return False
         self.now_s, _, errand = heapq.heappop(self._queue)
@@ -33,7 +33,7 @@ class Agenda:
 
 
 class Channel:
-    """Messages of one sender to one receiver: delayed at random, never out of order."""
+    """A FIFO channel from one sender to one receiver, with per-message delays."""
 
     __slots__ = ("_agenda", "_last_s")
 

@@ -1,4 +1,4 @@
-"""What befalls the virtual cluster: deaths, stops, false suspicions, broken connections, lost nodes."""
+"""Fault injection: killed and stopped workers, false suspicions, broken connections and lost nodes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def strike(cluster: api.Cluster, worker: api.Worker, kind: str) -> None:
             suspect(cluster, worker, 0.5 + cluster.delay(0.5), "stopped (state T)")
             cluster.agenda.after(cluster.delay(2.0), lambda: wake(cluster, worker))
         case "suspect":
-            suspect(cluster, worker, 0.0, "no progress, as it seems")
+            suspect(cluster, worker, 0.0, "no apparent progress")
         case "flaky":
             if worker.room is not None and worker.number in worker.room.waiting:
                 worker.room.fail_one(worker)
@@ -73,7 +73,7 @@ def wake(cluster: api.Cluster, worker: api.Worker) -> None:
 
 def choose(cluster: api.Cluster, mishap: Mishap) -> api.Worker | None:
     newest = cluster.controller.state.newest if cluster.controller is not None else None
-    # After its last gate a worker is unprotected.
+    # A worker is unprotected after its last commit barrier.
     alive = [w for w in cluster.workers.values() if w.alive and not w.finished]
     members = [w for w in alive if newest is not None and w.number in newest.members]
     if mishap.kind == "flaky":

@@ -1,9 +1,9 @@
-"""A large job's month: the shipped controller's machine against failures at published rates, in virtual time.
+"""Simulates a month of a large job: the production controller state machine at published failure rates.
 
-Nodes are played whole: what the survivors of a failure do they all do alike, so each node reports for its
-workers as its agent would. Votes are counted by the shipped verdict over every rank. How often what fails is
-what was published of a training of 16,384 GPUs (Llama 3: 419 interruptions in 54 days, by cause); how long a
-repair or a recovery takes is an assumption, and a parameter.
+Workers are not simulated individually. All survivors of a failure behave alike, so each node reports for its
+workers as its agent would, and the production recovery planner counts the votes of all ranks. Failure rates
+and causes are those published for Llama 3 (16,384 GPUs, 419 interruptions in 54 days). Repair and recovery
+times are assumptions, given as parameters.
 """
 
 from __future__ import annotations
@@ -45,8 +45,11 @@ SETTLE_S = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Month:
-    """What is played. Times in seconds; `rate`: multiples of the published rate; a recovery takes `recovery_s`,
-    from the announcement to the first new step, a repair `repair_s` on average."""
+    """Simulation parameters, with times in seconds.
+
+    `rate` is a multiple of the published failure rate. `recovery_s` is the time from an announcement to the
+    first new step. `repair_s` is the mean repair time.
+    """
 
     ranks: int = 16_384
     spares: int = 64
@@ -63,7 +66,7 @@ class Month:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What came of it: incidents by cause, training time lost, and what it took to find out."""
+    """Simulation results: failures by cause, lost training time and the cost of the simulation itself."""
 
     failures: Counter[str]
     incidents: int
@@ -81,7 +84,7 @@ class Outcome:
 
 
 class MonthCluster:
-    """One run. Raises Violation when a promise is broken, or training does not go on."""
+    """One simulation run. Raises Violation if an invariant fails or training does not resume."""
 
     def __init__(
         self,
@@ -113,7 +116,7 @@ class MonthCluster:
         self._generation: Generation | None = None
         self._generation_places: tuple[int, dict[int, int]] = (-1, {})  # its number; worker -> rank
         self._step = 0
-        self._trained_s = 0.0  # since when the present steps run
+        self._trained_s = 0.0  # start time of the current step
         self._stopped_s: float | None = None
         self._alarm = 0
         self._end: EndJob | None = None
@@ -135,14 +138,14 @@ class MonthCluster:
         start_s = self._agenda.now_s
         self._agenda.after(self._until_failure_s(), self._fail)
         while self._agenda.now_s < start_s + month.days * DAY_S:
-            self._next("nothing can happen any more")
-        # The faults stop; what is open must come to its end.
+            self._next("deadlock: no events are pending")
+        # Stop injecting faults. Any open incident must now close.
         self._calm = True
         until_s = self._agenda.now_s + SETTLE_S + month.start_s + month.recovery_s
         while self._machine.state.incident is not None:
             if self._agenda.now_s > until_s:
-                raise Violation(f"training does not go on: {self._machine.state.incident.reason}")
-            self._next("nothing can happen any more")
+                raise Violation(f"training did not resume: {self._machine.state.incident.reason}")
+            self._next("deadlock: no events are pending")
         return Outcome(
             failures=self._failures,
             incidents=self._machine.state.incident_count,
@@ -161,7 +164,7 @@ class MonthCluster:
         if self._end is not None:
             raise Violation(f"the job ended with code {self._end.exit_code}: {self._end.reason}")
 
-    # ---- the controller's shell ---------------------------------------------------------------------
+    # ---- driving the controller ---------------------------------------------------------------------
 
     def _hear(self, event: Event) -> None:
         self._events += 1
@@ -203,7 +206,9 @@ class MonthCluster:
             self._living[order.node][order.worker] = order.slot
             self._home[order.worker] = order.node
             if (order.node, order.slot) in self._broken:
-                self._hear(SpareChecked(worker=order.worker, ok=False, detail="its device does not compute"))
+                self._hear(
+                    SpareChecked(worker=order.worker, ok=False, detail="the device failed its compute check")
+                )
             else:
                 self._hear(WorkerIdle(worker=order.worker, readiness="warm"))
 
@@ -246,21 +251,21 @@ class MonthCluster:
 
     def _announced(self, generation: Generation) -> None:
         if self._generation is not None and generation.number <= self._generation.number:
-            return  # said again for somebody who came back
+            return  # repeated for an agent that reconnected
         self._account()
         self._generation = generation
         self._stopped_s = self._stopped_s if self._stopped_s is not None else self._agenda.now_s
         self._agenda.after(self.month.recovery_s, lambda: self._enter(generation))
 
     def _account(self) -> None:
-        """Steps that went on since the last look."""
+        """Advance the step count by the steps completed since the last call."""
         if self._stopped_s is None:
             whole = int((self._agenda.now_s - self._trained_s) / self.month.step_s)
             self._step += whole
             self._trained_s += whole * self.month.step_s
 
     def _enter(self, generation: Generation) -> None:
-        """All members of the generation vote, and go on; unless one of them died, or another one counts by now."""
+        """Have all members vote and resume, unless one has died or a newer generation exists."""
         if self._generation is not generation or any(w not in self._home for w in generation.members):
             return
         number = generation.number
@@ -287,7 +292,9 @@ class MonthCluster:
         return self._generation_places[1]
 
     def _vote(self, generation: Generation) -> bool:
-        """Survivors hold the step that all published, a replacement nothing. False: no live copy is left."""
+        """Vote with the published step for survivors and no state for replacements. Return False if no
+        replica is left.
+        """
         places, number = self._places(generation), generation.number
         before = self._invariants.maps[number - 1]
         old = set(before.ranks)
@@ -340,7 +347,8 @@ class MonthCluster:
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         raise Violation(
-            f"generation {generation.number} goes to step {found.target}, and {self._step} are held"
+            f"generation {generation.number} recovers to step {found.target}, but the survivors hold "
+            f"step {self._step}"
         )
 
     # ---- failures -----------------------------------------------------------------------------------
@@ -371,7 +379,7 @@ class MonthCluster:
         match kind:
             case "process":
                 self._exit(worker, -11)
-            case "device":  # whoever is started there finds that it does not compute
+            case "device":  # later workers on this slot fail the spare check
                 self._broken.add((node, self._living[node][worker]))
                 self._exit(worker, -6)
                 self._repair(1)
@@ -395,6 +403,6 @@ class MonthCluster:
                 self._repair(slots)
 
     def _repair(self, slots: int) -> None:
-        """What failed, or its successor, joins again some time later."""
+        """Schedule the repaired or replaced hardware to join as a new node."""
         repair_s = self._rng.expovariate(1 / self.month.repair_s)
         self._agenda.after(repair_s, lambda: self._join(slots))

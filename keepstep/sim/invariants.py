@@ -1,7 +1,7 @@
-"""What must hold after every event, whatever happens. The truth here is what workers really hold.
+"""Safety invariants, checked after every event against the state that the workers actually hold.
 
-A content is the tuple of generations whose gradients were applied, one per step: two states with
-the same content hold the same bytes of a model.
+A `Content` is the tuple of generations whose gradients were applied, one per step. Equal contents stand for
+bit-identical model state.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ class WorkerState(Protocol):
     torn: bool
 
 
-class Violation(Exception):  # noqa: N818 - it is a finding of the simulator, no error of a program
-    """A promise of the protocol is broken."""
+class Violation(Exception):  # noqa: N818  # a simulation result, not a programming error
+    """A protocol invariant was violated."""
 
 
 class Invariants:
-    """Remembers what was seen, and raises Violation when a new sight does not fit."""
+    """Records observations, and raises Violation if a new one contradicts them."""
 
     def __init__(self, shards: tuple[str, ...]) -> None:
         self.shards = shards
         self.maps: dict[int, Generation] = {}
         self.durable: set[int] = set()
         self.ever: set[int] = set()
-        self.retired: set[int] = set()  # donors whose rank has moved
+        self.retired: set[int] = set()  # migration sources whose rank has been handed over
         self.published: dict[int, int] = {}  # world (number of its fresh generation) -> steps
         self.truth: dict[tuple[int, int], Content] = {}  # (generation, step) -> content
         self._digests: dict[Content, str] = {(): Lineage().digest}
@@ -54,18 +54,18 @@ class Invariants:
     def generation_persisted(self, generation: Generation) -> None:
         number = generation.number
         if number in self.durable:
-            raise Violation(f"two maps with one generation number {number}")
+            raise Violation(f"two different generations have the number {number}")
         older = self.maps.get(number - 1)
         if older is not None:
             gone = self.ever - set(older.members)
             back = gone & set(generation.members)
             if back:
-                raise Violation(f"fenced workers {sorted(back)} came back in generation {number}")
+                raise Violation(f"fenced workers {sorted(back)} rejoined in generation {number}")
         if len(set(generation.members)) != len(generation.members):
-            raise Violation(f"one worker plays two ranks in generation {number}")
+            raise Violation(f"one worker runs two ranks in generation {number}")
         if back := self.retired & set(generation.ranks):
             raise Violation(
-                f"workers {sorted(back)}, whose ranks had moved, play again in generation {number}"
+                f"workers {sorted(back)}, whose ranks were migrated, run ranks again in generation {number}"
             )
         self.durable.add(number)
         self.maps[number] = generation
@@ -75,10 +75,10 @@ class Invariants:
         if generation.number not in self.durable:
             raise Violation(f"generation {generation.number} was announced before it was durable")
         if self.maps[generation.number] != generation:
-            raise Violation(f"two maps with one generation number {generation.number}")
+            raise Violation(f"two different generations have the number {generation.number}")
 
     def world_of(self, number: int) -> int:
-        """The fresh generation that the given one descends from."""
+        """Return the fresh generation from which the given one descends."""
         while number > 0 and not self.maps[number].fresh:
             number -= 1
         return number
@@ -93,12 +93,14 @@ class Invariants:
         return known
 
     def check(self, worker: WorkerState) -> None:
-        """The worker says of itself what is true, and it trains only with whole, right state."""
+        """Check that the worker's state machine matches its actual state, and that it trains only on intact,
+        correct state.
+        """
         machine, content = worker.machine, worker.content
         phase = machine.phase
         if machine.has_state and phase not in _UPDATING:
             if content is None or worker.torn:
-                raise Violation(f"worker {worker.number} claims a state that it does not hold whole")
+                raise Violation(f"worker {worker.number} claims to have state, but it is missing or torn")
             if machine.step_count != len(content) or (
                 machine.lineage.digest != self.lineage_of(content).digest
             ):
@@ -132,11 +134,11 @@ class Invariants:
         published = self.published.get(self.world_of(number), 0)
         if verdict.target is not None and verdict.target < published:
             raise Violation(
-                f"generation {number} goes back from published step {published} to {verdict.target}, silently"
+                f"generation {number} silently goes back from published step {published} to {verdict.target}"
             )
 
     def rolled_back(self, number: int, voters: Iterable[WorkerState]) -> None:
-        """A rollback is right only when no lineage is live in every shard."""
+        """Check that a rollback was necessary: no lineage was live in every shard."""
         held: dict[Content, set[str]] = {}
         for worker in voters:
             if worker.alive and worker.content is not None and not worker.torn and worker.shard:

@@ -1,6 +1,6 @@
-"""Planned moves in the virtual cluster: who asks for them, sources that lend, targets that follow their source.
+"""Simulated planned migrations: requests, sources and targets.
 
-It plays what the trainer's `lending` and `shadow` do: the same moments and the same ways to fail, without the bytes.
+Mirrors the timing and failure modes of `keepstep.trainer.migration`, without transferring data.
 """
 
 from __future__ import annotations
@@ -23,34 +23,41 @@ from keepstep.core.worker.phase import WorkerPhase
 from keepstep.sim import api
 from keepstep.sim.invariants import Content
 
-STANDS_STILL = (WorkerPhase.RUN, WorkerPhase.GATE)  # parameters and optimizer state
+STANDS_STILL = (
+    WorkerPhase.RUN,
+    WorkerPhase.GATE,
+)  # phases in which parameters and optimizer state do not change
 COPIES_UNTIL_TOO_LARGE = 2
 FIRST_LOOK_S, LAST_LOOK_S = 0.02, 5.0
 
 
 def ask_for_moves(cluster: api.Cluster) -> None:
-    """As many as the story has, at moments of their own generator. A drained node is given back after a while."""
+    """Schedule the scenario's migration and drain requests from a separate generator. Drained nodes are
+    undrained later.
+    """
     rng = Random(cluster.story.seed ^ 0x30FE)
 
     def ask(event: Event) -> None:
         if cluster.controller is not None:
             cluster.hear(event)
         if cluster.controller is None and isinstance(event, UndrainRequested):
-            cluster.agenda.after(1.0, partial(ask, event))  # nobody has answered
+            cluster.agenda.after(1.0, partial(ask, event))  # retry until a controller is up
 
     for _ in range(cluster.story.moves):
         at_s = rng.uniform(0.5, 4.0)
         if rng.random() < 0.7:
-            wish: Event = MigrationRequested(rank=rng.randrange(cluster.story.world_size), reason="a story")
+            wish: Event = MigrationRequested(
+                rank=rng.randrange(cluster.story.world_size), reason="simulated request"
+            )
         else:
             node = rng.choice(list(cluster.nodes))
-            wish = DrainRequested(node=node, reason="a story")
+            wish = DrainRequested(node=node, reason="simulated request")
             cluster.agenda.after(at_s + rng.uniform(0.1, 5.0), partial(ask, UndrainRequested(node=node)))
         cluster.agenda.after(at_s, partial(ask, wish))
 
 
 def take_order(action: ServeMigration | Prepare, worker: api.Worker) -> None:
-    """What the controller tells the source, and then the target."""
+    """Pass a controller action to the migration's source or target."""
     if isinstance(action, ServeMigration):
         worker.lending.begin(action)
     else:
@@ -58,12 +65,12 @@ def take_order(action: ServeMigration | Prepare, worker: api.Worker) -> None:
 
 
 class Lending:
-    """A rank's player as the source of a move."""
+    """A rank's worker in its role as the source of a migration."""
 
     def __init__(self, worker: api.Worker) -> None:
         self._worker = worker
         self.target: int | None = None
-        self._held: int | None = None  # the step whose state the target says to hold
+        self._held: int | None = None  # the step whose state the target reports holding
         self._forced = False
 
     def begin(self, action: ServeMigration) -> None:
@@ -74,7 +81,7 @@ class Lending:
             self._worker.cluster.report(self._worker, ready)
 
     def end(self, entered: Generation) -> None:
-        """Another generation than the planned one that it lends for: nothing is lent any more."""
+        """Cancel the migration, unless the entered generation is the one planned for it."""
         if not (entered.planned and self._worker.number in entered.donors):
             self.target, self._held, self._forced = None, None, False
 
@@ -82,7 +89,7 @@ class Lending:
         self._held, self._forced = held, held is None
 
     def tell_due(self) -> None:
-        """Before the gate: the switch is due with this step when all targets hold its state."""
+        """Before the commit barrier, mark the switch as due if all targets hold this step's state."""
         machine, room = self._worker.machine, self._worker.room
         plan, step = machine.planned, machine.step_count
         if plan is None or room is None or self._worker.number not in plan.donors or self.target is None:
@@ -96,7 +103,9 @@ class Lending:
                 self._worker.take(PlanDue(number=plan.number, step=step))
 
     def after_gate(self, passed: int) -> None:
-        """All switch at this step's end: the target is given the gradients."""
+        """After the commit barrier, give the target the gradients if all ranks switch at the end of this
+        step.
+        """
         plan = self._worker.machine.planned
         if plan is None or passed != plan.number or self._worker.number not in plan.donors:
             return
@@ -106,16 +115,16 @@ class Lending:
 
 
 class Following:
-    """A parked worker that is built as a rank and follows its player until the switch."""
+    """An idle worker in its role as a migration target. It copies the source's state until the switch."""
 
     def __init__(self, worker: api.Worker) -> None:
         self._worker = worker
         self.rank: int | None = None
-        self._turn = 0  # grows with each order to prepare: what an older one began is void
+        self._turn = 0  # incremented on each Prepare, which invalidates older callbacks
         self._source: api.Worker | None = None
         self._plan: Generation | None = None
         self._held: int | None = None
-        self._copied: Content = ()  # counts for nothing until it is adopted
+        self._copied: Content = ()  # not valid state until it is adopted
         self._failed_copies = 0
         self._told = False
 
@@ -130,7 +139,9 @@ class Following:
         self._soon(worker.cluster.delay(0.3), self._look, FIRST_LOOK_S)
 
     def hear_plan(self, plan: Generation) -> None:
-        """Only a copy that begins now counts: the source waits a moment for it."""
+        """Restart copying for a new plan. Only a copy that starts now counts; the source waits briefly for
+        it.
+        """
         if self._plan is None or self._plan.number < plan.number:
             self._plan, self._held, self._failed_copies = plan, None, 0
             self._soon(0.0, self._look, FIRST_LOOK_S)
@@ -145,7 +156,7 @@ class Following:
         self._worker.cluster.later(self._worker, delay_s, run)
 
     def _look(self, pause_s: float) -> None:
-        """Whether the source offers the state of a step that is not held yet."""
+        """Start a copy if the source offers a step that the target does not hold yet, or else poll again."""
         source = self._source
         if source is None or not source.alive or (self._told and self._plan is None):
             return
@@ -183,7 +194,7 @@ class Following:
             )
 
     def hear_switch(self, source: api.Worker, plan: Generation) -> None:
-        """The source's update begins: apply the same gradients, if this step's state is here."""
+        """Apply the source's gradients when its update starts, if the target holds this step's state."""
         held, gradients = self._held, source.gradients
         self._turn += 1
         if held is None or held != source.machine.step_count or gradients is None:
@@ -193,10 +204,10 @@ class Following:
 
     def _adopt(self, source: api.Worker, gradients: tuple[int, Content], plan: Generation) -> None:
         worker, (number, base) = self._worker, gradients
-        if source.alive:  # else nobody proves what came of the update
+        if source.alive:  # otherwise the result of the update cannot be verified
             worker.cluster.invariants.update_applied(worker, self._copied, base)
             worker.content, worker.shard = (*self._copied, number), source.shard
             lineage = worker.cluster.invariants.lineage_of(worker.content)
-            worker.cluster.tell(f"w{worker.number} has made the update of w{source.number} itself")
+            worker.cluster.tell(f"w{worker.number} replays the update of w{source.number}")
             worker.take(StateAdopted(step=len(worker.content), lineage=lineage))
         worker.take(Interrupted(generation=plan))

@@ -1,6 +1,7 @@
-"""What befalls whole nodes: machines that die, networks that are cut and heal, agents that are restarted.
+"""Node-level faults: machine failures, network partitions and agent restarts.
 
-What the controller's shell would see of it is told to the core: broken connections, silence, probes.
+The core receives the events that the real controller would produce: disconnects, missed heartbeats and probe
+results.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ VICTIM = "n1"
 
 
 class Reach:
-    """Which nodes the controller and the other nodes reach at this moment."""
+    """Tracks which nodes are currently reachable from the controller and the other nodes."""
 
     def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
@@ -34,14 +35,14 @@ class Reach:
         self._held: dict[str, list[Callable[[], None]]] = {}
 
     def away(self, node: str) -> bool:
-        """Whether the agent of a living node is being restarted: what is for it or from it waits."""
+        """Return whether a live node's agent is restarting, in which case its messages are held."""
         return node in self._held
 
     def hold(self, node: str, errand: Callable[[], None]) -> None:
         self._held[node].append(errand)
 
     def outcome(self, node: str) -> str:
-        """What a probe of the node finds."""
+        """Return the result of probing the node."""
         if node in self.cut:
             return "silent"
         if node not in self._cluster.channels:
@@ -56,7 +57,9 @@ class Reach:
 
 
 def page_published(cluster: api.Cluster, worker: api.Worker) -> int:
-    """The newest published step over the pages of a worker's node, of workers of one world only."""
+    """Return the latest published step among the workers on this worker's node that share its fresh
+    generation.
+    """
     if worker.machine.generation is None:
         return 0
     world_of = cluster.invariants.world_of
@@ -79,7 +82,7 @@ def of_victim(cluster: api.Cluster) -> list[api.Worker]:
 
 
 def lose_node(cluster: api.Cluster) -> None:
-    """The machine dies: agent and workers at once, every connection breaks."""
+    """Kill the machine: its agent and workers die together, and all connections break."""
     if not can_be_lost(cluster):
         return
     cluster.tell(f"*** node {VICTIM} is lost")
@@ -92,10 +95,10 @@ def lose_node(cluster: api.Cluster) -> None:
 
 
 def cut_node(cluster: api.Cluster) -> None:
-    """Its network is cut: everybody lives, nobody hears anybody; later it may heal."""
+    """Partition the node: its processes keep running but cannot communicate. The partition heals later."""
     if not can_be_lost(cluster) or cluster.reach.away(VICTIM):
         return
-    cluster.tell(f"*** the network of {VICTIM} is cut")
+    cluster.tell(f"*** {VICTIM} is partitioned from the network")
     channel = cluster.channels.pop(VICTIM)
     cluster.reach.cut.add(VICTIM)
     for worker in of_victim(cluster):
@@ -116,7 +119,7 @@ def cut_node(cluster: api.Cluster) -> None:
             cluster.agenda.after(SILENCE_TOLD_S, still_silent)
 
     def heal() -> None:
-        cluster.tell(f"the network of {VICTIM} is there again")
+        cluster.tell(f"the network partition of {VICTIM} heals")
         cluster.reach.cut.discard(VICTIM)
         cluster.channels[VICTIM] = channel
         cluster.reach.leave(VICTIM)
@@ -128,25 +131,25 @@ def cut_node(cluster: api.Cluster) -> None:
 
 
 def restart_agent(cluster: api.Cluster) -> None:
-    """The agent dies and comes back; its workers live on, and what was said meanwhile waited."""
+    """Restart the agent. Its workers keep running, and their messages are held until it reconnects."""
     if VICTIM not in cluster.channels or cluster.reach.away(VICTIM):
         return
     cluster.tell(f"*** the agent of {VICTIM} dies")
-    cluster.fills.lose(VICTIM)  # none outlives its agent
+    cluster.fills.lose(VICTIM)  # backfill jobs die with their agent
     cluster.reach.leave(VICTIM)
     cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
 
     def come_back() -> None:
         if not cluster.reach.away(VICTIM) or VICTIM not in cluster.channels:
             return
-        cluster.tell(f"the agent of {VICTIM} is back")
+        cluster.tell(f"the agent of {VICTIM} has restarted")
         _join_again(cluster)
 
     cluster.agenda.after(0.05 + cluster.delay(2.0), come_back)
 
 
 def _join_again(cluster: api.Cluster) -> None:
-    """The new connection counts from the moment at which the core hears of it."""
+    """Reconnect the agent. The connection takes effect when the core receives its hello."""
     hello = joined(cluster, VICTIM)
 
     def heard() -> None:
@@ -162,7 +165,7 @@ def _join_again(cluster: api.Cluster) -> None:
 
 
 def parked_again(cluster: api.Cluster, node: str) -> None:
-    """What an agent says after its hello: who waits for a rank there."""
+    """Resend a node's idle workers, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
         parked = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
         if parked and worker.node == node:
@@ -170,7 +173,7 @@ def parked_again(cluster: api.Cluster, node: str) -> None:
 
 
 def joined(cluster: api.Cluster, node: str) -> AgentJoined:
-    """What a node's agent says when it connects."""
+    """Build the event that a node's agent causes when it connects."""
     here = [worker for worker in cluster.workers.values() if worker.node == node]
     return AgentJoined(
         node=node,
@@ -184,7 +187,7 @@ def joined(cluster: api.Cluster, node: str) -> AgentJoined:
 
 
 def answer_probe(cluster: api.Cluster, probe: Probe) -> None:
-    """A node tries to reach another one, and says what it found."""
+    """Execute a probe from one node to another, and report the result."""
     if probe.by not in cluster.channels or cluster.reach.away(probe.by):
         return
     outcome = cluster.reach.outcome(probe.node)

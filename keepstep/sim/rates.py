@@ -1,9 +1,9 @@
-"""How often what fails in a large training, as it was published (Llama 3, 16,384 GPUs, 54 days)."""
+"""Published failure rates of a large training run (Llama 3, 16,384 GPUs, 54 days)."""
 
 from __future__ import annotations
 
 DAY_S = 86_400.0
-# Interruptions a day and rank, and their causes: what each does to the job is the second column.
+# Interruptions per rank and day, and their causes as (name, effect on the job, count).
 FAILURES_PER_RANK_DAY = 419 / 54 / 16_384
 CAUSES: tuple[tuple[str, str, int], ...] = (
     ("GPU", "device", 148),

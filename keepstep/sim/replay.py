@@ -1,7 +1,8 @@
-"""A failure trace played through the shipped controller: which failures are resolved, and how.
+"""Replays a failure trace against the production controller, and reports how each failure was resolved.
 
-The cluster is that of `month`. A job that the core gives up (no spare in time, the script's own bug) is started again
-from its checkpoint, as a person or a scheduler would; what strikes before it runs again counts as lost with it.
+Uses the cluster model of `keepstep.sim.fleet`. If the core ends the job (no spare in time, or a bug in the
+script), the job is restarted from its checkpoint, as an operator or scheduler would do. Failures during that
+downtime count as unresolved.
 """
 
 from __future__ import annotations
@@ -24,26 +25,28 @@ from keepstep.sim.invariants import Violation
 from keepstep.sim.trace import Failure
 
 HOUR_S = 3600.0
-WITHIN_S = 60.0  # after a failure, until its incident has opened
+WITHIN_S = 60.0  # maximum time from a failure to the opening of its incident
 BUG = "bug"
 SAYS = {
-    "rebuilt": "a spare took the rank",
-    "moved": "moved live",
-    "same_map": "connected anew",
+    "rebuilt": "replaced by a spare",
+    "moved": "migrated live",
+    "same_map": "reconnected",
     "after_training": "after the last step",
-    "restarted_in_setup": "started again",
-    "rollback": "no live copy: checkpoint",
+    "restarted_in_setup": "restarted",
+    "rollback": "no live replica: checkpoint",
     "unresolved": "job ended: checkpoint",
     "down": "job was down",
-    "nothing": "no rank touched",
+    "nothing": "no rank affected",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolved:
-    """What became of one failure. `how`: the core's word for it, or "down" or "nothing"; `stalled_s`: of its incident.
+    """The result of one failure.
 
-    `kept`: it counts as resolved, by the rule of the guarantee's report (`core.failures`).
+    `how` is the incident's resolution, or "down" or "nothing". `stalled_s` is the incident's stall time.
+    `kept` means that the guarantee report counts the failure as resolved
+    (`keepstep.core.accounting.classify`).
     """
 
     failure: Failure
@@ -55,9 +58,11 @@ class Resolved:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replayed:
-    """Every failure of the trace, in its order, and what `keepstep guarantee report` counts in the ledgers of its jobs.
+    """The result of each failure in trace order, and the tally that `keepstep guarantee report` would
+    compute.
 
-    They differ: the report counts incidents, in which several failures may share, and knows none that struck no job.
+    The two differ: the report counts incidents, which may cover several failures, and omits failures while no
+    job ran.
     """
 
     failures: Sequence[Resolved]
@@ -66,7 +71,7 @@ class Replayed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rate:
-    """Failures of a trace, and those of them that were resolved."""
+    """The number of failures in a trace, and how many were resolved."""
 
     failures: int
     resolved: int
@@ -77,7 +82,9 @@ class Rate:
 
 
 def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
-    """Of all failures, and of those that are not the script's own bugs. What touched no rank is no failure of the job."""
+    """Return the rates for all failures and for those that are not script bugs. Failures that hit no rank are
+    ignored.
+    """
     counted = [one for one in found if one.how != "nothing"]
     supported = [one for one in counted if one.failure.kind != BUG]
     every, own = (
@@ -89,7 +96,7 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
 def replay(
     month: Month, failures: Sequence[Failure], say: Callable[[str], None] = lambda text: None
 ) -> Replayed:
-    """What becomes of a trace's failures. `month` says how large the job is and how long things take."""
+    """Replay the failures. `month` gives the job's size and timings."""
     found: list[Resolved] = []
     histories: list[JobHistory] = []
     left, now_s = list(failures), 0.0
@@ -116,7 +123,7 @@ def replay(
 
 
 def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, int]]) -> float:
-    """When there are machines for all ranks."""
+    """Return the earliest time from `from_s` on at which there are enough machines for all ranks."""
     slots = month.ranks + month.spares - sum(count for due_s, count in repairs if due_s > from_s)
     for due_s, count in repairs:
         if slots >= month.ranks:
@@ -127,7 +134,7 @@ def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, 
 
 
 class _Job(MonthCluster):
-    """One job of the trace: from its start to the last failure, or to where the core gives it up."""
+    """One job of the replay, from its start until the last failure or until the core ends it."""
 
     def __init__(
         self,
@@ -143,9 +150,9 @@ class _Job(MonthCluster):
         self.repairs = [(due_s, slots) for due_s, slots in repairs if due_s > began_s]
         self.struck = 0
         self._trace = failures
-        self._began_s = began_s  # in the trace's time
-        self._offset_s = 0.0  # this job's clock when it had started
-        self._waiting: list[tuple[float, Failure]] = []  # no incident has opened for them yet
+        self._began_s = began_s  # in trace time
+        self._offset_s = 0.0  # this job's clock at the end of setup
+        self._waiting: list[tuple[float, Failure]] = []  # failures without an incident yet
         self._of_incident: dict[int, list[Failure]] = {}
         self._buggy_rank: int | None = None
         self._now: Failure | None = None
@@ -180,15 +187,15 @@ class _Job(MonthCluster):
         while not self.ended and (
             self.struck < len(self._trace) or self._machine.state.incident or self._fresh()
         ):
-            self._next("training does not go on")
-        for failures in self._of_incident.values():  # the job ended with them
+            self._next("training did not resume")
+        for failures in self._of_incident.values():  # still open when the job ended
             self._tell(failures, "unresolved", self.why)
         self._tell(
             [failure for _, failure in self._waiting], "unresolved" if self.ended else "nothing", self.why
         )
 
     def _fresh(self) -> bool:
-        """Whether a failure may still open its incident."""
+        """Return whether a recent failure may still open an incident."""
         return bool(self._waiting) and self._agenda.now_s < self._waiting[-1][0] + SETTLE_S
 
     def _next(self, otherwise: str) -> None:
@@ -213,7 +220,7 @@ class _Job(MonthCluster):
         rank = self._rng.randrange(self.month.ranks) if failure.rank is None else failure.rank
         rank %= self.month.ranks
         incident = self._machine.state.incident
-        if incident is not None:  # it widens what is being repaired, and shares its end
+        if incident is not None:  # it joins the open incident and shares its resolution
             self._of_incident.setdefault(incident.number, []).append(failure)
         else:
             self._waiting.append((self._agenda.now_s, failure))
@@ -236,14 +243,15 @@ class _Job(MonthCluster):
     def _announced(self, generation: Generation) -> None:
         super()._announced(generation)
         if self._buggy_rank is not None and not generation.fresh:
-            # Whoever takes the rank comes to the same line of the script.
+            # The replacement hits the same bug in the script.
             worker = generation.ranks[self._buggy_rank]
             self._agenda.after(self.month.recovery_s / 2, lambda: self._exit(worker, -11))
 
     def _enter(self, generation: Generation) -> None:
         super()._enter(generation)
         if generation.fresh and generation is self._generation and self._stopped_s is None:
-            # What each rank says after its first updates: the core keeps twins apart, and an incident is over.
+            # Send the reports that follow the first updates, so that the core learns the replica sets and
+            # closes the incident.
             for rank, worker in enumerate(generation.ranks):
                 shard = self._shards[rank]
                 self._hear(
@@ -259,7 +267,7 @@ class _Job(MonthCluster):
                     self._hear(joined(node, back))
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
-        """What the members would report; the core then starts the script again, from its own checkpoint."""
+        """Report a rollback as the members would. The core then restarts the script from its own checkpoint."""
         self._hear(
             RecoveryPlanned(
                 worker=next(iter(generation.ranks)),
@@ -273,7 +281,7 @@ class _Job(MonthCluster):
         )
         return False
 
-    # ---- what the core wrote down -----------------------------------------------------------------
+    # ---- ledger entries ---------------------------------------------------------------------------
 
     def _carry_out(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -291,7 +299,7 @@ class _Job(MonthCluster):
             self._tell(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
 
     def _tell(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
-        """`body`: of the incident that was closed with them; None: there was none, or the job ended first."""
+        """Record results. `body` is the closed incident, or None if there was none or the job ended first."""
         found = classify(
             Recorded(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)
         )

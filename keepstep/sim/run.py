@@ -1,4 +1,4 @@
-"""One seed or many: run the story, catch what breaks, say how to repeat it."""
+"""Runs one or many seeds, catches violations and reports how to reproduce them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from keepstep.sim.scenario import story_of
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """How a seed went. `violation` is empty when every promise held and training finished."""
+    """The result of one seed. `violation` is empty if all invariants held and training finished."""
 
     seed: int
     name: str
@@ -32,7 +32,9 @@ class Outcome:
 
     @property
     def repeat_with(self) -> str:
-        """For a shell in this folder: where the environment lies in it, its Python is named from here."""
+        """The shell command that reproduces this run, with Python's path relative to the working directory if
+        possible.
+        """
         python = Path(sys.executable)
         with contextlib.suppress(ValueError):
             python = python.relative_to(Path.cwd())
@@ -46,7 +48,7 @@ def run_seed(
     worker_machine: type[WorkerMachine] = WorkerMachine,
     job_machine: type[JobMachine] = JobMachine,
 ) -> Outcome:
-    """Run one seed to its end; a broken promise is in the outcome, not raised."""
+    """Run one seed to the end. Violations are returned in the outcome instead of raised."""
     story = story_of(seed)
     lines: list[str] | None = [] if trace else None
     cluster = Cluster(story, worker_machine, job_machine, lines)
@@ -55,7 +57,7 @@ def run_seed(
         cluster.run()
     except (Violation, InvariantError) as broken:
         violation = str(broken)
-    except Exception:  # the core itself fell over: that is a finding as well
+    except Exception:  # a crash in the core is a finding too
         violation = traceback.format_exc()
     return Outcome(
         seed=seed,
@@ -68,7 +70,7 @@ def run_seed(
 
 
 def sweep(seeds: Sequence[int], processes: int = 2) -> Iterator[Outcome]:
-    """Run many seeds, in no particular order."""
+    """Run many seeds and yield their outcomes in any order."""
     if processes <= 1:
         yield from map(run_seed, seeds)
         return

@@ -1,5 +1,6 @@
-"""What a seed means: the world, its faults and their moments. Nothing is drawn anywhere else but
-delays, from the same generator."""
+"""Derives a scenario from a seed: the job's layout, its faults and their timing. Delays are drawn during the
+run.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +21,19 @@ MOVING_STORIES, STEPS_FOR_MOVES = 0.2, 12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mishap:
-    """One fault, when the `at_event`-th event of the run has happened.
+    """A fault that is injected after `at_event` events.
 
-    `kind`: kill, stop (SIGSTOP, continued later), suspect (a living worker is falsely suspected and
-    lives on for a while), flaky (a collective fails though nobody died), controller (crash and
-    restart), node (a whole node with its agent), cut (a node's network, healed later), agent (dies and is
-    restarted; its workers live on). `whom`: "member", "spare" or "any"; `pick` chooses.
+    `whom` selects the pool of victims ("member", "spare" or "any"), and `pick` in [0, 1) selects from it.
+    `kind` is one of:
+
+    - kill: SIGKILL a worker.
+    - stop: SIGSTOP a worker and continue it later.
+    - suspect: falsely suspect a worker, which keeps running for a while.
+    - flaky: fail a collective although no process died.
+    - controller: crash and restart the controller.
+    - node: lose a node with its agent.
+    - cut: partition a node's network and heal it later.
+    - agent: restart an agent while its workers keep running.
     """
 
     kind: str
@@ -36,9 +44,9 @@ class Mishap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cue:
-    """A mishap of a told story, when a line of the trace contains `line`.
+    """A scripted fault that is injected when a trace line contains `line`.
 
-    `worker` suffers it; None: the one that the line begins with.
+    `worker` is the victim. If it is None, the victim is the worker named at the start of that line.
     """
 
     line: str
@@ -48,8 +56,9 @@ class Cue:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Story:
-    """All that a seed decides beforehand. `shards[r]` is the replica set of rank r; `moves`: how often somebody
-    asks for a planned move or drain."""
+    """The parameters of one run. `shards[r]` is rank r's replica set; `moves` is the number of migrations and
+    drains.
+    """
 
     seed: int
     name: str
@@ -68,7 +77,7 @@ class Story:
 
 
 def story_of(seed: int) -> Story:
-    """The story of a seed: always the same one."""
+    """Return the scenario for a seed, deterministically."""
     rng = Random(seed)
     name, shards = WORLDS[rng.randrange(len(WORLDS))]
     spares = rng.randint(0, 2)
@@ -81,7 +90,7 @@ def story_of(seed: int) -> Story:
         kind = rng.choice(FAULT_KINDS)
         whom = rng.choices(("member", "spare", "any"), (8, 1, 1))[0]
         mishaps.append(Mishap(kind=kind, at_event=moment, whom=whom, pick=rng.random()))
-        # The next one mostly falls into the recovery from this one.
+        # The next fault usually hits during the recovery from this one.
         moment += rng.randint(1, 10 * len(shards)) if rng.random() < 0.8 else rng.randint(20, 150)
     nodes = rng.choice((1, 1, 2))
     if nodes == 2 and rng.random() < 0.3:
@@ -89,7 +98,8 @@ def story_of(seed: int) -> Story:
         mishaps.append(Mishap(kind=kind, at_event=moment, whom="any", pick=rng.random()))
     lost = any(mishap.kind in ("node", "cut") for mishap in mishaps)
     free = len(shards) + spares + 1 if lost else 1
-    # Drawn apart: everything else is as it would be without. A move needs some steps to happen in.
+    # Use a separate generator, so that migrations do not change the other draws. They need extra steps to
+    # happen in.
     moving = Random(seed ^ 0x30E)
     moves = moving.randint(1, 3) if moving.random() < MOVING_STORIES else 0
     return Story(

@@ -1,7 +1,7 @@
-"""A failure trace: what failed when, on which rank, as CSV or JSON lines (docs/commands/simulate.md).
+"""Failure traces in CSV or JSON Lines format (see docs/commands/simulate.md).
 
-The sample beside this file has the causes that were published for Llama 3, in their numbers; when each struck, and
-whom, was not published and is drawn at random.
+The bundled sample has the causes and counts published for Llama 3. Times and ranks were not published and are
+random.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _KIND_OF = {cause.lower(): kind for cause, kind, _ in CAUSES}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """`time_h`: hours since the trace began. `rank`, `repair_h`: None when the trace does not say."""
+    """One failure. `time_h` is in hours since the start of the trace. `rank` and `repair_h` are optional."""
 
     time_h: float
     kind: str
@@ -39,7 +39,7 @@ class Failure:
 
 
 def load(path: Path) -> list[Failure]:
-    """All failures in the order of their time; "llama3" is the sample. Raises UsageError, naming the line."""
+    """Load the failures, sorted by time. "llama3" selects the sample. Raises UsageError with the line number."""
     if str(path) == SAMPLE and not path.exists():
         path = SAMPLE_FILE
     try:
@@ -65,7 +65,7 @@ def _csv_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
     _known(reader.fieldnames or ())
     for row in reader:
         if None in row:
-            raise ValueError(f"more values than columns, in the line of {row['time_h']!r}")
+            raise ValueError(f"more values than columns in the row with time_h {row['time_h']!r}")
         yield reader.line_num, {name: value for name, value in row.items() if value}
 
 
@@ -75,9 +75,9 @@ def _json_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
             try:
                 row = json.loads(line)
             except ValueError as error:
-                yield number, {"": f"no JSON object: {error}"}
+                yield number, {"": f"not a JSON object: {error}"}
                 return
-            yield number, row if isinstance(row, dict) else {"": "no JSON object"}
+            yield number, row if isinstance(row, dict) else {"": "not a JSON object"}
 
 
 def _known(names: Iterable[str]) -> None:
@@ -91,12 +91,12 @@ def _failure(row: Mapping[str, Any]) -> Failure:
         raise ValueError(row[""])
     _known(row)
     if "time_h" not in row:
-        raise ValueError("time_h is missing: the hours since the trace began")
+        raise ValueError("time_h is missing (hours since the start of the trace)")
     cause = str(row.get("cause", ""))
     kind = str(row.get("kind", _KIND_OF.get(cause.lower(), "")))
     if kind not in KINDS:
         raise ValueError(
-            f"kind is {kind!r}; one of: {', '.join(KINDS)} (may be left out beside a known cause)"
+            f"kind is {kind!r}; expected one of: {', '.join(KINDS)} (optional if the cause is a known one)"
         )
     rank = row.get("rank")
     return Failure(
@@ -114,18 +114,20 @@ def _number(row: Mapping[str, Any], name: str) -> float:
     except (TypeError, ValueError):
         value = math.nan
     if not 0 <= value < math.inf:
-        raise ValueError(f"{name} must be a number from 0, not {row[name]!r}")
+        raise ValueError(f"{name} must be a non-negative number, not {row[name]!r}")
     return value
 
 
 def _whole(value: Any) -> int:
     if isinstance(value, bool) or not str(value).isdecimal():
-        raise ValueError(f"rank must be a whole number from 0, not {value!r}")
+        raise ValueError(f"rank must be a non-negative integer, not {value!r}")
     return int(value)
 
 
 def sample(seed: int = 3) -> str:
-    """The text of the sample: `python -c "from keepstep.sim.trace import sample; print(sample(), end='')"`."""
+    """Generate the bundled sample: `python -c "from keepstep.sim.trace import sample; print(sample(),
+    end='')"`.
+    """
     rng = Random(seed)
     causes = [(cause, kind) for cause, kind, count in CAUSES for _ in range(count)]
     rng.shuffle(causes)

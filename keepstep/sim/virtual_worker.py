@@ -1,6 +1,6 @@
-"""A worker without tensors: it drives the shipped WorkerMachine as the trainer does.
+"""A simulated worker without tensors. It drives the production WorkerMachine as the trainer does.
 
-What it really holds (`content`, `gradients`, `torn`) is kept apart from what the machine says.
+Its actual state (`content`, `gradients`, `torn`) is tracked separately from what the state machine believes.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ REPEAT_S = 5.0
 
 
 class VirtualWorker:
-    """One virtual process on a slot of a node."""
+    """One simulated process on a slot of a node."""
 
     def __init__(self, cluster: api.Cluster, machine: WorkerMachine, node: str, slot: int) -> None:
         self.cluster = cluster
@@ -67,7 +67,9 @@ class VirtualWorker:
         self.alive = True
         self.stopped = False
         self.backlog: list[Callable[[], None]] = []
-        self.token = 0  # grows whenever the user's thread takes another way: older errands are void
+        self.token = (
+            0  # incremented when the training thread changes course, which invalidates older callbacks
+        )
         self.readiness = ""
         self.shard = ""
         self.content: Content | None = None
@@ -83,7 +85,7 @@ class VirtualWorker:
         self.lending = Lending(self)
         self.following = Following(self)
 
-    # ---- a spare's life -------------------------------------------------------------------------
+    # ---- idle spares ----------------------------------------------------------------------------
 
     def reach_init(self) -> None:
         self._park("warm")
@@ -94,13 +96,13 @@ class VirtualWorker:
     def _park(self, readiness: str) -> None:
         if self.machine.phase is WorkerPhase.PARKED:
             self.readiness = readiness
-            self.cluster.tell(f"w{self.number} is parked, {readiness}")
+            self.cluster.tell(f"w{self.number} is idle, {readiness}")
             self.cluster.report(self, WorkerIdle(worker=self.number, readiness=readiness))
 
     # ---- driving the machine --------------------------------------------------------------------
 
     def take(self, event: WorkerEvent) -> None:
-        """Give the machine an event and carry out what it answers."""
+        """Step the state machine and execute its actions."""
         for action in self.machine.step(event):
             match action:
                 case EnterGate():
@@ -127,8 +129,11 @@ class VirtualWorker:
                     assert self.room is not None
                     self.room.serve(self)
                 case LoadCheckpoint():
-                    # Without a live copy the controller starts the world again; no wait is endless.
-                    self._after(REPEAT_S, lambda: self.take(CollectiveFailed(reason="nobody answers")))
+                    # Without a live replica the controller restarts all workers. Time out if it does not.
+                    self._after(
+                        REPEAT_S,
+                        lambda: self.take(CollectiveFailed(reason="no response from the controller")),
+                    )
                 case Publish():
                     self.published = max(self.published, action.step)
                     assert self.machine.generation is not None
@@ -140,7 +145,9 @@ class VirtualWorker:
             self.cluster.invariants.check(self)
 
     def interrupt(self, generation: Generation, ahead: bool = False) -> None:
-        """Hear of a generation; `ahead`: it is planned, and nobody enters it before the gate says so."""
+        """Handle an announcement. `ahead` marks a planned generation, which is only entered at a commit
+        barrier.
+        """
         parked = self.machine.phase is WorkerPhase.PARKED
         if ahead and not parked:
             self.take(PlanAnnounced(generation=generation))
@@ -149,15 +156,17 @@ class VirtualWorker:
                 self.following.hear_plan(generation)
         else:
             if parked and self.machine.has_state and generation.rank_of(self.number) != self.following.rank:
-                self.take(CopyStarted())  # what it holds is another rank's
+                self.take(CopyStarted())  # discard the state, which belongs to another rank
             self.take(Interrupted(generation=generation))
 
     def release(self) -> None:
-        """All ranks have finished: leave, wherever the thread stands."""
+        """Exit in any phase, because all ranks have finished."""
         self.cluster.exit(self, 0)
 
     def _complain(self, action: Complain) -> None:
-        self.cluster.tell(f"w{self.number} complains about generation {action.generation}: {action.reason}")
+        self.cluster.tell(
+            f"w{self.number} reports a failure in generation {action.generation}: {action.reason}"
+        )
         self.cluster.report(
             self,
             FailureReported(
@@ -173,9 +182,9 @@ class VirtualWorker:
         self._after(REPEAT_S, self._repeat)
 
     def _repeat(self) -> None:
-        """Nobody has answered: say it again, whoever may have forgotten it."""
+        """Repeat an unanswered failure report, which may have been lost."""
         if self.machine.phase is WorkerPhase.WAIT:
-            self.take(CollectiveFailed(reason="nobody answers"))
+            self.take(CollectiveFailed(reason="no response from the controller"))
         elif self.machine.phase in (WorkerPhase.TURN, WorkerPhase.UPDATE, WorkerPhase.ROLL):
             self._after(REPEAT_S, self._repeat)
 
@@ -193,7 +202,7 @@ class VirtualWorker:
         self.token += 1
 
     def _errand(self, within_s: float, errand: Callable[[], None]) -> None:
-        """Something that the user's thread does next, unless it is turned round before."""
+        """Schedule the training thread's next action. It is dropped if the thread changes course first."""
         self._after(self.cluster.delay(within_s), errand)
 
     def _after(self, delay_s: float, errand: Callable[[], None]) -> None:
@@ -240,7 +249,7 @@ class VirtualWorker:
             return
         course = verdict.courses[self.number]
         self.cluster.tell(
-            f"w{self.number} learns the verdict of generation {number}: {course}, {verdict.reason}"
+            f"w{self.number} gets the recovery plan for generation {number}: {course}, {verdict.reason}"
         )
         self.cluster.invariants.verdict_learnt(self, number, verdict)
         self.cluster.report(
@@ -275,7 +284,7 @@ class VirtualWorker:
         self.begun = self.machine.step_count
         self.take(StepStarted())
         if self.machine.step_count >= self.cluster.story.steps:
-            self._errand(0.01, self._complete)  # the end of the loop: a last, empty gate
+            self._errand(0.01, self._complete)  # end of the loop: a final barrier without gradients
         else:
             self._errand(0.05, self._contribute)
 
@@ -298,7 +307,7 @@ class VirtualWorker:
     def gate_passed(self, pending: int) -> None:
         step = self.machine.step_count
         self._turn()
-        self.cluster.tell(f"w{self.number} passes the gate of step {step}")
+        self.cluster.tell(f"w{self.number} passes the commit barrier of step {step}")
         if step >= self.cluster.story.steps:
             self.finished = True
             self.take(GatePassed(pending=pending))
@@ -319,7 +328,7 @@ class VirtualWorker:
         self._errand(0.02, self._update)
 
     def _update(self) -> None:
-        """The optimizer has begun: from here to the end of the block the state is half old, half new."""
+        """Start the optimizer update. The state is torn until the end of the step block."""
         assert self.content is not None
         assert self.gradients is not None
         number, base = self.gradients
@@ -349,7 +358,7 @@ class VirtualWorker:
         if self.machine.phase is WorkerPhase.RUN:
             self._turn()
             self._next_step()
-        elif self.machine.phase is WorkerPhase.WAIT:  # for the map that the gate spoke of
+        elif self.machine.phase is WorkerPhase.WAIT:  # for the generation signaled at the barrier
             self._after(REPEAT_S, self._repeat)
 
     # ---- receiving ------------------------------------------------------------------------------

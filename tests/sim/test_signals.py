@@ -1,4 +1,6 @@
-"""Random faults and, besides, random health signals: what the policy moves, gives up and keeps out never ends a job."""
+"""Random health signals on top of random faults: the policy's migrations, rebuilds and quarantines never end
+a job.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +31,16 @@ CODES = (
     63,
     92,
     74,
-)  # lost, suspect, to be reset, the script's own, and three early warnings
+)  # GPU lost, suspect, reset needed, application error, and three early warnings
 WINDOW_S = 0.5
-# Soft signals last as long as such a story can.
+# Shorten the windows of soft signals to fit a short scenario.
 RULES = tuple(replace(rule, window_s=WINDOW_S) if rule.windows > 1 else rule for rule in DEFAULT_RULES)
-# Nothing is kept out and no rule rests: only the limit for each rank is left.
+# No quarantine and no cooldown, so only the per-rank limit applies.
 EAGER = tuple(replace(rule, cooldown_s=0.0, quarantine="none") for rule in RULES)
 
 
 class SickCluster(Cluster):
-    """Each node's sources see some Xids and hot GPUs while the story is told."""
+    """A cluster whose nodes report Xids and overheating GPUs during the scenario."""
 
     def __init__(self, seed: int, policy: Policy) -> None:
         story = story_of(seed)
@@ -60,7 +62,7 @@ class SickCluster(Cluster):
         return super().run()
 
     def _see(self, at_s: float, where: float, **more) -> None:
-        """Half of the signals follow rank 0 wherever it goes, the others are of any slot."""
+        """Schedule a signal. Half of them target rank 0's current slot, and the rest a random slot."""
 
         def see() -> None:
             newest = self.controller.state.newest if self.controller is not None else None
@@ -79,7 +81,9 @@ class SickCluster(Cluster):
         ]
 
     def moved_by_policy(self) -> Counter[int]:
-        """How often each rank has moved, or was given up, because of a signal; all within one hour."""
+        """Count each rank's migrations and replacements caused by signals. A run is shorter than the limit's
+        hour.
+        """
         drained = {f"the drain of {note['node']}" for note in self.notes("drain") if note["by"] == POLICY}
         moves = [note for note in self.notes("move") if note["stage"] == "done"]
         moved = Counter(note["rank"] for note in moves if note["by"] in {POLICY, *drained})
@@ -90,7 +94,7 @@ class SickCluster(Cluster):
 
 
 def broken(policy: Policy, did: Counter[str] | None = None) -> Iterator[tuple[int, str]]:
-    """Seeds whose job did not end well, or broke a promise."""
+    """Yield the seeds whose job failed or violated an invariant."""
     for seed in range(SEEDS):
         cluster = SickCluster(seed, policy)
         try:
@@ -105,8 +109,8 @@ def broken(policy: Policy, did: Counter[str] | None = None) -> Iterator[tuple[in
             did["moved"] += sum(often.values())
 
 
-@pytest.mark.parametrize("rules", [RULES, EAGER], ids=["as they are", "without cooldowns"])
-def test_every_job_finishes_among_sick_machines_and_no_rank_moves_more_often_than_allowed(
+@pytest.mark.parametrize("rules", [RULES, EAGER], ids=["default rules", "without cooldowns"])
+def test_jobs_finish_on_unhealthy_machines_within_the_migration_limit(
     rules: tuple,
 ) -> None:
     did: Counter[str] = Counter()
@@ -114,12 +118,12 @@ def test_every_job_finishes_among_sick_machines_and_no_rank_moves_more_often_tha
     assert min(did[act] for act in ("migrate", "rebuild", "ignore", "moved")) > SEEDS / 10, did
 
 
-def test_without_its_limit_ranks_would_move_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_exceed_the_migration_limit_if_it_is_not_enforced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PolicyBook, "_refusal", lambda *_: "")
     assert any("was moved" in why for _, why in broken(Policy(rules=EAGER)))
 
 
-def test_without_the_slots_that_are_kept_out_some_of_these_jobs_would_end(
+def test_some_jobs_fail_without_the_fallback_to_quarantined_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for where in (recovery, startup):

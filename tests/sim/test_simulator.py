@@ -1,4 +1,4 @@
-"""The shipped core on virtual workers: random faults, invariants after every event, then liveness."""
+"""The production core with simulated workers: random faults, invariants after every event, then liveness."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ from keepstep.sim.fleet import Month, MonthCluster
 from keepstep.sim.run import run_seed
 from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, story_of
 
-SEEDS, PARTS = 10_000, 3  # a part for each process of `make test`: together they take less than a minute
+SEEDS, PARTS = 10_000, 3  # one part per `make test` process; together they take under a minute
 MUTANT_SEEDS = 2_000
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
-def test_every_promise_holds_and_every_job_finishes(part: int) -> None:
+def test_invariants_hold_and_all_jobs_finish(part: int) -> None:
     generations, seeds = 0, range(part, SEEDS, PARTS)
     for outcome in map(run_seed, seeds):
         assert not outcome.violation, f"{outcome.violation}\nrepeat with: {outcome.repeat_with}"
         generations += outcome.generations
-    assert generations > 1.5 * len(seeds), "the stories have become too quiet to prove anything"
+    assert generations > 1.5 * len(seeds), "the scenarios cause too few recoveries to be meaningful"
 
 
 @pytest.mark.parametrize(
     "seed",
     [
-        18540,  # a controller ends before a fill job is told to leave, and the world starts again without its slot
-        27018,  # a spare parks while its node is cut off
-        32904,  # a rank passes its last gate and ends while its node is cut off, and the node comes back
+        18540,  # the controller crashes before stopping a backfill job, and the job restarts without that slot
+        27018,  # a spare becomes idle while its node is partitioned
+        32904,  # a rank passes its last barrier and exits while its node is partitioned, and the node returns
     ],
 )
-def test_seeds_that_once_broke_a_promise(seed: int) -> None:
+def test_regression_seeds(seed: int) -> None:
     assert not run_seed(seed).violation
 
 
-def test_planned_moves_compute_nothing_again_and_all_come_to_an_end() -> None:
-    """Without faults; long enough for each of them."""
+def test_planned_migrations_complete_without_recomputing_steps() -> None:
+    """Run without faults, and with enough steps for every migration."""
     moved = 0
     for seed in range(300):
         story = story_of(seed)
@@ -66,7 +66,7 @@ def test_planned_moves_compute_nothing_again_and_all_come_to_an_end() -> None:
     assert moved > 40
 
 
-def test_the_stories_hold_every_kind_of_fault_and_world() -> None:
+def test_scenarios_cover_all_fault_kinds_and_layouts() -> None:
     stories = [story_of(seed) for seed in range(500)]
     kinds = {mishap.kind for story in stories for mishap in story.mishaps}
     assert kinds == {*FAULT_KINDS, *NODE_KINDS}
@@ -74,27 +74,29 @@ def test_the_stories_hold_every_kind_of_fault_and_world() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 7, 42])
-def test_a_seed_always_tells_the_same_story(seed: int) -> None:
+def test_seed_is_deterministic(seed: int) -> None:
     assert run_seed(seed, trace=True) == run_seed(seed, trace=True)
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
-def test_one_command_repeats_a_seed_with_its_trace(hash_seed: str) -> None:
+def test_reproduction_command_prints_the_same_trace(hash_seed: str) -> None:
     outcome = run_seed(3, trace=True)
     done = subprocess.run(
         shlex.split(outcome.repeat_with),
-        env={**os.environ, "PYTHONHASHSEED": hash_seed},  # no order of a set may matter
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},  # set iteration order must not matter
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "controller: generation 0" in done.stdout and "every promise held" in done.stdout
+    assert "controller: generation 0" in done.stdout and "all invariants held" in done.stdout
     assert done.stdout.startswith("\n".join(outcome.trace))
 
 
-def test_the_command_names_the_python_that_is_there(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_reproduction_command_uses_the_running_interpreter(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """A fresh Debian has no `python`."""
     outcome = run_seed(3)
     monkeypatch.chdir(tmp_path)
@@ -104,7 +106,7 @@ def test_the_command_names_the_python_that_is_there(monkeypatch: pytest.MonkeyPa
     assert outcome.repeat_with == "/usr/bin/python3 -m keepstep.sim --seed 3 --trace"
 
 
-# ---- the simulator finds what it is there to find -------------------------------------------------
+# ---- mutation tests: the simulator detects injected bugs ------------------------------------------
 
 
 class DropsGradientsAtAFailedGate(WorkerMachine):
@@ -148,7 +150,7 @@ class IgnoresComplaints(JobMachine):
 
 
 class SeesNoFillJobs(FillBook):
-    """The slots look free."""
+    """Makes slots with backfill jobs look free."""
 
     __slots__ = ()
     borrowed = property(lambda self: {})  # type: ignore[assignment]
@@ -173,16 +175,16 @@ class DoesNotTellAgain(JobMachine):
     [
         (DropsGradientsAtAFailedGate, "was live in every shard"),
         (TurnsRoundInTheUpdate, ""),
-        (CountsAHalfCopyAsState, "claims a state|does not hold"),
+        (CountsAHalfCopyAsState, "claims to have state|missing or torn"),
         (PublishesTheStepThatOnlyItHolds, "goes back from published step"),
         (AnnouncesBeforePersisting, "announced before it was durable"),
-        (IgnoresComplaints, "does not resume"),
-        (GivesRanksBesideFillJobs, "beside fill job|where"),
+        (IgnoresComplaints, "not resume"),
+        (GivesRanksBesideFillJobs, "on the slot of backfill job|where"),
         (DoesNotTellAgain, ""),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_broken_rule_is_found(mutant: type, finding: str) -> None:
+def test_mutant_is_detected(mutant: type, finding: str) -> None:
     kind = "worker_machine" if issubclass(mutant, WorkerMachine) else "job_machine"
     for seed in range(MUTANT_SEEDS):
         outcome = run_seed(seed, **{kind: mutant})
@@ -194,8 +196,8 @@ def test_a_broken_rule_is_found(mutant: type, finding: str) -> None:
     pytest.fail(f"{mutant.__name__} survived {MUTANT_SEEDS} seeds")
 
 
-def test_a_month_of_failures_at_many_times_the_published_rate() -> None:
+def test_large_job_survives_twenty_times_the_published_failure_rate() -> None:
     came = MonthCluster(Month(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
     assert came.failure_count > 20
     assert came.incidents and came.stalled_s > 0
-    assert came.generations > came.incidents  # the first one is nobody's failure
+    assert came.generations > came.incidents  # the first generation has no incident

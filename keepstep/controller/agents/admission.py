@@ -1,7 +1,7 @@
-"""Which agents the controller takes, and which of their reports it believes.
+"""Admission checks for agents and validation of their reports.
 
-An agent must be reachable where it says that others reach it; a name belongs to one agent at a time; a report
-about another node's worker, or one that cannot be true, ends the connection.
+An agent must be reachable at its advertised address, and each node name belongs to one agent at a time. An
+invalid report, or one about another node's worker, closes the connection.
 """
 
 from __future__ import annotations
@@ -35,8 +35,10 @@ MAX_LABELS = 64
 _PLAIN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}")
 
 
-class Objection(Exception):  # noqa: N818 - says what it is
-    """Why an agent is not taken: `code` and `short` for the agent, the text for people here."""
+class Objection(Exception):  # noqa: N818
+    """An agent was rejected. `code` and `short` are sent to the agent; the message is logged on the
+    controller.
+    """
 
     def __init__(self, code: int, short: str, text: str = "") -> None:
         super().__init__(text or short)
@@ -44,50 +46,52 @@ class Objection(Exception):  # noqa: N818 - says what it is
 
 
 def check_hello(hello: AgentHello) -> None:
-    """What an agent says of itself becomes file names and numbers here. Raises Objection."""
+    """Validate a hello's fields, which end up in file names and indices. Raises `Objection`."""
     if not _PLAIN.fullmatch(hello.node):
-        raise Objection(CLOSED_PROTOCOL, "a node's name is 1 to 64 letters, digits, - _ or .")
+        raise Objection(CLOSED_PROTOCOL, "a node name must be 1 to 64 letters, digits, '-', '_' or '.'")
     if not 0 < hello.slots <= MAX_SLOTS:
-        raise Objection(CLOSED_PROTOCOL, f"a node offers 1 to {MAX_SLOTS} slots, not {hello.slots}")
+        raise Objection(CLOSED_PROTOCOL, f"a node must have 1 to {MAX_SLOTS} slots, got {hello.slots}")
     sizes = [len(text) for pair in hello.labels.items() for text in pair]
     if len(hello.labels) > MAX_LABELS or max(sizes, default=0) > 256:
-        raise Objection(CLOSED_PROTOCOL, f"a node has at most {MAX_LABELS} labels, of 256 characters")
+        raise Objection(
+            CLOSED_PROTOCOL, f"a node may have at most {MAX_LABELS} labels of up to 256 characters"
+        )
     if any(number < 0 for number in (*hello.workers, *hello.finished, *hello.exited)):
-        raise Objection(CLOSED_PROTOCOL, "workers have numbers from 0 on")
+        raise Objection(CLOSED_PROTOCOL, "worker numbers must not be negative")
     if hello.peer:
         try:
             parse_address(hello.peer)
         except ValueError:
-            raise Objection(CLOSED_PROTOCOL, "its address for others is not HOST:PORT") from None
+            raise Objection(CLOSED_PROTOCOL, "the advertised address is not HOST:PORT") from None
 
 
 def check_name(hello: AgentHello, link: AgentLink | None) -> None:
-    """One agent under one name; a dead connection does not count. Raises Objection."""
+    """Raise `Objection` if another live agent uses this node name. Dead connections are ignored."""
     if link is None or not link.connected or link.pid in (None, hello.pid):
         return
     if time.monotonic() - link.heard_s < ALIVE_S:
-        short = f"another agent is connected as {hello.node}: give this one --node"
-        raise Objection(CLOSED_TAKEN, short, f"a second agent calls itself {hello.node}: it is refused")
+        short = f"another agent is connected as {hello.node}: choose a different name with --node"
+        raise Objection(CLOSED_TAKEN, short, f"rejected a second agent with the node name {hello.node}")
 
 
 async def check_reachable(hello: AgentHello, seen_from: str) -> None:
-    """Others will connect to the agent where it says; one who sits behind a translating router is found here.
-
-    Raises Objection.
-    """
+    """Raise `Objection` if the agent's advertised address is unreachable, for example behind NAT."""
     if not hello.peer:
         return
     host, port = parse_address(hello.peer)
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), REACH_TIMEOUT_S)
     except (OSError, TimeoutError) as error:
-        why = getattr(error, "strerror", None) or f"no answer in {REACH_TIMEOUT_S:g} s"
-        short = f"no connection from here to {hello.peer} (you come from {seen_from}): see --advertise"
+        why = getattr(error, "strerror", None) or f"no response in {REACH_TIMEOUT_S:g} s"
+        short = (
+            f"the controller cannot connect to {hello.peer} (the agent connects from {seen_from}): see "
+            "--advertise"
+        )
         raise Objection(
             CLOSED_UNREACHABLE,
             short,
-            f"{hello.node} is refused: it says that others reach it at {hello.peer}, and from here they do not "
-            f"({why}); its connection comes from {seen_from}: start it with --advertise ADDRESS",
+            f"rejected {hello.node}: its advertised address {hello.peer} is unreachable from the "
+            f"controller ({why}); it connects from {seen_from}: start it with --advertise ADDRESS",
         ) from None
     writer.close()
     with contextlib.suppress(OSError):
@@ -95,7 +99,7 @@ async def check_reachable(hello: AgentHello, seen_from: str) -> None:
 
 
 class Admission:
-    """One job's door. `places`: worker -> node and slot, as the controller knows them."""
+    """Validates one job's agents and their reports. `places` maps each worker to its node and slot."""
 
     def __init__(
         self, world_size: int, places: Mapping[int, tuple[str, int]], say: Callable[[str, str], None]
@@ -106,12 +110,12 @@ class Admission:
         self._places = places
 
     def told(self, action: Announce | AnnounceTo) -> None:
-        """The agents hear of a generation: from now on they may speak of it."""
+        """Record an announced generation, so that reports about it are accepted."""
         announce = action.announce if isinstance(action, AnnounceTo) else action
         self._newest = max(announce.generation.number, self._newest or 0)
 
     async def admits(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> bool:
-        """Whether this agent may take part; if not, it is told why and its connection closed."""
+        """Return whether the agent may join. If not, close its connection with the reason."""
         try:
             await self._examine(hello, link, socket)
         except Objection as objection:
@@ -125,18 +129,20 @@ class Admission:
         for worker in (*hello.workers, *hello.finished, *hello.exited):
             node = self._places.get(worker, (hello.node, -1))[0]
             if node != hello.node:
-                raise Objection(CLOSED_PROTOCOL, f"worker {worker} lives on {node}, not on {hello.node}")
+                raise Objection(CLOSED_PROTOCOL, f"worker {worker} runs on {node}, not on {hello.node}")
         check_name(hello, link)
-        # Whoever has workers has been here before: its way may be troubled now, which others find out.
+        # An agent with workers has joined before. If it is unreachable now, failure detection handles that.
         if not hello.workers and (link is None or not link.connected):
-            await check_reachable(hello, socket.client.host if socket.client is not None else "somewhere")
+            await check_reachable(
+                hello, socket.client.host if socket.client is not None else "an unknown address"
+            )
 
     def check(self, node: str, event: Any) -> None:
-        """Raises WireError for a report that this agent may not make, or that cannot be true; people hear of it."""
+        """Log and raise `WireError` if the report is invalid or this agent is not allowed to send it."""
         try:
             self._check(node, event)
         except WireError as error:
-            self._say(f"a report is refused: {error}", "error")
+            self._say(f"rejected a report: {error}", "error")
             raise
 
     def _check(self, node: str, event: Any) -> None:
@@ -145,11 +151,11 @@ class Admission:
         for one in several if worker is None else (worker, *several):
             place = self._places.get(one)
             if place is not None and place[0] != node:
-                raise WireError(f"worker {one} lives on {place[0]}, and {node} speaks for it")
+                raise WireError(f"{node} reported on worker {one}, which runs on {place[0]}")
         speaker = getattr(event, "by", None) or getattr(event, "node", node)
         if speaker != node:
-            raise WireError(f"{node} speaks for {speaker}")
+            raise WireError(f"{node} reported on behalf of {speaker}")
         reason = doubt(event, world_size=self._world_size, newest=self._newest)
         if reason is not None:
             who = node if worker is None else f"worker {worker}"
-            raise WireError(f"{type(event).__name__} of {who}: {reason}")
+            raise WireError(f"{type(event).__name__} from {who}: {reason}")

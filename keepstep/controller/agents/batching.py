@@ -1,7 +1,7 @@
-"""Joins what many nodes report at the same moment into one event: else each step of thousands of them, and each
-return from a recovery, is as many events for the machine.
+"""Merges simultaneous reports from many nodes into one event.
 
-Nothing that the same agent said later overtakes what it said before. Few agents' reports pass on at once.
+Without this, every step and every recovery of a job with thousands of nodes would cost thousands of state
+machine events. Each agent's reports stay in order. Jobs with few agents are not batched.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from keepstep.core.events import Event, NodeProgressed, NodeRecoveryPlanned, Nod
 
 FEW_AGENTS = 64
 TOGETHER_S = 0.05
-# What is told of each worker; in the rest such reports are alike.
+# The per-worker fields of each report type. Batching merges these.
 _OF_WORKERS = {
     NodeProgressed: ("steps",),
     NodeResumed: ("steps",),
@@ -26,7 +26,7 @@ _Report = NodeProgressed | NodeResumed | NodeRecoveryPlanned
 
 
 def _likeness(report: _Report) -> Hashable:
-    """Equal for reports that may be joined."""
+    """Return a key that is equal for reports that can be merged."""
     if isinstance(report, NodeRecoveryPlanned):
         same = (report.target, report.course, report.reason, report.bit_exact, report.recomputed)
         return (NodeRecoveryPlanned, report.generation, *same)
@@ -34,7 +34,7 @@ def _likeness(report: _Report) -> Hashable:
 
 
 class _Joined:
-    """Reports that are alike. `place`: counts up, what was begun first is passed on first."""
+    """Reports with the same key. Batches are flushed in the order of `sequence`."""
 
     def __init__(self, place: int, first: _Report) -> None:
         self.place = place
@@ -56,17 +56,19 @@ class _Joined:
 
 
 class Joining:
-    """Stands between the agents and the controller's queue of events. `agents`: how many there are now."""
+    """Batches agent reports on their way to the controller's event queue. `agents()` returns the number of
+    agents.
+    """
 
     def __init__(self, events: asyncio.Queue[Event | Persist], agents: Callable[[], int]) -> None:
         self._events = events
         self._agents = agents
         self._joined: dict[Hashable, _Joined] = {}
         self._begun = 0
-        self._said: dict[str, int] = {}  # node -> the place of its newest report
+        self._said: dict[str, int] = {}  # node -> sequence of the batch with its latest report
 
     async def pass_on(self, event: Event) -> None:
-        """Queue an event; waits while the queue is full."""
+        """Queue or batch an event. Blocks while the queue is full."""
         while not self.join(event):
             await self._let_go()
             if not self._can_join(event):
@@ -80,13 +82,13 @@ class Joining:
         )
 
     def join(self, event: Event) -> bool:
-        """Keep a report until it is passed on with others; False when it cannot be joined to what is there."""
+        """Add a report to a batch. Return False if it cannot be added to the pending batches."""
         if not self._can_join(event):
             return False
         likeness = _likeness(event)
         joined = self._joined.get(likeness)
         if joined is not None and joined.place < self._said.get(event.node, 0):
-            return False  # its node has said something else since
+            return False  # the node has a report in a later batch
         if joined is None:
             if not self._joined:
                 asyncio.get_running_loop().call_later(TOGETHER_S, self._due)
@@ -101,7 +103,9 @@ class Joining:
             await self._events.put(self._first())
 
     def _due(self) -> None:
-        """After TOGETHER_S, unless another event took the reports along; then for the next ones it is early, at worst."""
+        """Flush when the timer fires. If another event has flushed in the meantime, newer batches just leave
+        early.
+        """
         while self._joined:
             if self._events.full():
                 asyncio.get_running_loop().call_later(TOGETHER_S, self._due)

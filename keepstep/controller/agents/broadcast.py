@@ -1,6 +1,6 @@
-"""Announcements on their way to thousands of agents: encoded once, and as a change where the rest is known.
+"""Encodes announcements for thousands of agents: once per announcement, and as a delta where possible.
 
-It only chooses the bytes; whether a link takes them is the link's affair.
+This module only produces the bytes. `AgentLink` queues and sends them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from keepstep.wire.deltas import change_between
 
 
 class Announcer:
-    """Remembers the newest one's bytes: each agent that comes back to a new controller is told the same."""
+    """Caches the latest encoded announcement, which every agent receives when it reconnects to a new
+    controller.
+    """
 
     def __init__(self) -> None:
         self._encoded: tuple[Announce, bytes] | None = None
@@ -22,11 +24,14 @@ class Announcer:
     def bytes_for(
         self, links: Mapping[str, AgentLink], action: Announce | AnnounceTo
     ) -> Iterator[tuple[AgentLink, bytes]]:
-        """What each link (by node) is to be sent; one that was told of a generation before gets what changed."""
+        """Yield each recipient's link and payload. A link that has received an earlier announcement gets a
+        delta.
+        """
         announce, told = (action, links) if isinstance(action, Announce) else (action.announce, {})
         if isinstance(action, AnnounceTo) and action.node in links:
             told = {action.node: links[action.node]}
-        # By what a link knows; kept here as well, so that no other announcement gets its identity meanwhile.
+        # Keyed by id() of the link's last announcement. The value holds a reference so that the id is not
+        # reused.
         changes: dict[int, tuple[Announce, bytes | None]] = {}
         for link in told.values():
             if link.muted:

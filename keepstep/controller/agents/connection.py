@@ -1,7 +1,7 @@
-"""The controller's side of the agents' connections: who may connect, what is queued, what comes in.
+"""The controller's side of an agent connection: authentication, send queue and receive loop.
 
-A link outlives its connection: what is sent while an agent is away waits for it, up to a bound. It does
-not know what the messages decide.
+An `AgentLink` outlives its connection and queues a bounded number of messages while the agent is
+disconnected. This module does not interpret the messages.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ log = logging.getLogger("keepstep.controller")
 HELLO_TIMEOUT_S = 10.0
 MAX_WAITING_MESSAGES = 1024
 MAX_QUESTIONS = 64
-LATE_S = 2.0  # without a word, from an agent that sends heartbeats
+LATE_S = 2.0  # a longer gap between messages counts as a late heartbeat
 HEARTBEAT = b""  # an agent's heartbeat is an empty message
 # Key in the ASGI scope's state: a callback that lifts the server's limits on unauthenticated clients.
 ON_AUTHENTICATED = "keepstep.on_authenticated"
@@ -49,15 +49,16 @@ CLOSED_READ_ONLY = 4403
 CLOSED_UNREACHABLE = 4404
 CLOSED_TAKEN = 4410
 CLOSED_REPLACED = 4409
-LEFT_IN_ORDER = 4001  # what an agent says that will not come back
+LEFT_IN_ORDER = 4001  # sent by an agent that exits and will not reconnect
 OVER = (CLOSED_REPLACED, "the job has ended")
-# RFC 6455's registry: "try again later". An agent takes codes from 4000 on for a refusal for good, and ends its workers.
-LATER = (1013, "this controller has failed: another one will take the job up")
+# 1013 is "Try Again Later". An agent treats codes from 4000 up as a permanent rejection and stops its
+# workers.
+LATER = (1013, "this controller has failed: another controller will resume the job")
 
 # Starlette raises RuntimeError for a send after the close.
 _CONNECTION_ENDED = (WireError, WebSocketDisconnect, RuntimeError, OSError)
 
-# What an agent may report. The rest of the events are the controller's own.
+# Events that an agent may send. All others originate in the controller.
 AGENT_EVENTS = (
     evt.WorkerIdle,
     evt.SpareChecked,
@@ -92,21 +93,21 @@ AGENT_EVENTS = (
 
 
 class AgentLink:
-    """What is on its way to one node's agent. The newest connection counts."""
+    """The send queue and liveness state of one node's agent. Only the latest connection is used."""
 
     def __init__(self, node: str) -> None:
         self.node = node
         self.pid: int | None = None
         self.overflowed = False
         self._waiting: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
-        self.connection = 0  # which one counts
-        self.told: Announce | None = None  # the newest announcement on this connection
-        self.muted = False  # until the machine has heard of the newest connection, nothing is meant for it
+        self.connection = 0  # incremented for each new connection
+        self.told: Announce | None = None  # last announcement sent on this connection
+        self.muted = False  # drop messages until the state machine has processed the latest connection
         self._unsent: object | None = None
         self._tasks: tuple[asyncio.Task[None], ...] = ()
         self._asked: dict[int, Callable[[str, Answer], None]] = {}
-        self.heartbeat_s = self.progress_s = 0.0  # how often it was told to say that it is there, and how far
-        self.late = 0  # how often it said so later than that explains
+        self.heartbeat_s = self.progress_s = 0.0  # intervals that the agent was told to use
+        self.late = 0  # number of late heartbeats
         self._beats = False
         self._heard_s = time.monotonic()
         self._delivering = False
@@ -117,11 +118,11 @@ class AgentLink:
 
     @property
     def heard_s(self) -> float:
-        """When this agent last said anything; now, while we are the ones who do not listen to it."""
+        """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
         return time.monotonic() if self._delivering else self._heard_s
 
     async def deliver(self, message: evt.Event | HealthSeen, deliver: Deliver) -> None:
-        """Pass an event on. It may take a while, and the agent's next heartbeats wait behind it."""
+        """Deliver an event. This may block, and the agent's heartbeats are not read in the meantime."""
         self._delivering = True
         try:
             await deliver(self, message)
@@ -130,15 +131,18 @@ class AgentLink:
             self._heard_s = time.monotonic()
 
     def send(self, message: object) -> None:
-        """Queue a message, or one encoded already. A full queue marks the link as overflowed: that agent no
-        longer listens."""
+        """Queue a message or its encoded bytes. If the queue is full, set `overflowed`: the agent has stopped
+        reading.
+        """
         try:
             self._waiting.put_nowait(message)
         except asyncio.QueueFull:
             self.overflowed = True
 
     def forget_unsent(self) -> None:
-        """Drop what an earlier connection did not take: its agent may not be the one that listens now."""
+        """Discard messages queued for an earlier connection, which may have belonged to a different agent
+        process.
+        """
         self._unsent, self.overflowed, self.muted, self.told = None, False, True, None
         self.connection += 1
         while not self._waiting.empty():
@@ -146,20 +150,23 @@ class AgentLink:
             self._waiting.task_done()
 
     def ask(self, request: int, question: bytes, hear: Callable[[str, Answer], None]) -> str:
-        """Send an encoded Ask; `hear(node, answer)` is called once, unless `forget` comes first. Returns why not, or ""."""
+        """Send an encoded `Ask`. Return an error message, or "" on success.
+
+        `callback(node, answer)` is called once, unless `forget` is called first.
+        """
         if not self.connected or len(self._asked) >= MAX_QUESTIONS:
-            why = "has too many open questions" if self.connected else "is not connected"
+            why = "has too many pending requests" if self.connected else "is not connected"
             return f"the agent of {self.node} {why}"
         self._asked[request] = hear
         self.send(question)
         return ""
 
     def forget(self, request: int) -> None:
-        """Its answer is not waited for any more."""
+        """Stop waiting for the answer to a request."""
         self._asked.pop(request, None)
 
     def hear(self, message: object) -> bool:
-        """Take what is for this link alone: True when the message was no event for the machine."""
+        """Record a received message and dispatch it if it is an `Answer`. Return whether it was one."""
         self._note_word()
         if isinstance(message, Answer) and (hear := self._asked.pop(message.request, None)) is not None:
             hear(self.node, message)
@@ -176,11 +183,11 @@ class AgentLink:
         self._heard_s = now_s
 
     async def drained(self) -> None:
-        """Returns when everything has been sent (call with a timeout)."""
+        """Wait until all queued messages are sent. Call this with a timeout."""
         await self._waiting.join()
 
     def attach(self, socket: WebSocket, deliver: Deliver) -> tuple[asyncio.Task[None], ...]:
-        """Speak over this connection from now on; an older one is given up."""
+        """Use this connection from now on, and cancel the previous one."""
         for task in self._tasks:
             task.cancel()
         pump = asyncio.create_task(self._pump(socket), name=f"to-agent-{self.node}")
@@ -190,17 +197,17 @@ class AgentLink:
         return self._tasks
 
     def drop(self) -> None:
-        """End the connection: its agent comes back and says what lives on its node."""
+        """Close the connection. The agent reconnects and reports its workers again."""
         for task in self._tasks:
             task.get_loop().call_soon(task.cancel)  # deferred, so that queued messages are sent first
 
     def detach(self, tasks: tuple[asyncio.Task[None], ...]) -> None:
-        """A connection ended; when a newer one has replaced it, that one stays."""
+        """Mark a connection as closed, unless a newer one has replaced it."""
         if self._tasks is tasks:
             self._tasks = ()
 
     async def _pump(self, socket: WebSocket) -> None:
-        """Send what waits, in order, until cancelled; a message counts as sent when the socket took it."""
+        """Send queued messages in order until cancelled. A message counts as sent once the socket accepts it."""
         while True:
             if self._unsent is None:
                 self._unsent = await self._waiting.get()
@@ -214,32 +221,35 @@ Deliver = Callable[[AgentLink, Any], Awaitable[None]]
 
 
 async def greet(socket: WebSocket, token: str) -> AgentHello | None:
-    """Accept a connection and check its first message; None (and closed, with the reason) when it may not stay."""
+    """Accept a connection and authenticate its hello. On failure, close it with the reason and return None."""
     await socket.accept()
     try:
         hello = decode(await asyncio.wait_for(_receive(socket), HELLO_TIMEOUT_S))
         if not isinstance(hello, AgentHello):
             raise WireError(f"expected AgentHello, got {type(hello).__name__}")
     except (TimeoutError, WireError) as error:
-        await refuse(socket, CLOSED_PROTOCOL, str(error) or "no AgentHello in time")
+        await refuse(socket, CLOSED_PROTOCOL, str(error) or "timed out waiting for AgentHello")
         return None
     except WebSocketDisconnect:
         return None
     if same_token(hello.token, read_token(token)):
-        await refuse(socket, CLOSED_READ_ONLY, "this token may only read: an agent needs the job's own token")
+        await refuse(socket, CLOSED_READ_ONLY, "this token is read-only: an agent needs the job's full token")
         return None
     if not same_token(hello.token, token):
         await refuse(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
         return None
     if hello.version != PROTOCOL_VERSION:
-        reason = f"agent speaks protocol {hello.version}, this controller {PROTOCOL_VERSION}: install the same Keepstep"
+        reason = (
+            f"the agent uses protocol {hello.version}, the controller {PROTOCOL_VERSION}: install the same "
+            "Keepstep version"
+        )
         await refuse(socket, CLOSED_PROTOCOL, reason)
         return None
     return hello
 
 
 def joined(hello: AgentHello) -> evt.AgentJoined:
-    """What the machine hears of an agent that was admitted."""
+    """Build the state machine event for an admitted agent."""
     return evt.AgentJoined(
         node=hello.node,
         slots=hello.slots,
@@ -254,9 +264,9 @@ def joined(hello: AgentHello) -> evt.AgentJoined:
 
 
 async def converse(socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver) -> str | None:
-    """Speak with a greeted agent until it leaves. `deliver` may make it wait: that is the back-pressure.
+    """Serve an admitted agent until it disconnects. `deliver` may block, which applies backpressure.
 
-    Returns the agent's own words when it left for good; None when it may come back.
+    Returns the agent's reason if it left permanently, or None if it may reconnect.
     """
     socket.scope["state"][ON_AUTHENTICATED]()
     await socket.send_bytes(encode(welcome))
@@ -278,7 +288,7 @@ async def converse(socket: WebSocket, link: AgentLink, welcome: AgentWelcome, de
         if isinstance(outcome, Exception) and not isinstance(outcome, _CONNECTION_ENDED):
             raise outcome
     ends = [one for one in outcomes if isinstance(one, WebSocketDisconnect) and one.code == LEFT_IN_ORDER]
-    return (ends[0].reason or "it was told to") if ends else None
+    return (ends[0].reason or "requested") if ends else None
 
 
 async def _read(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
@@ -293,7 +303,7 @@ async def _read(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
         if not isinstance(message, AGENT_EVENTS):
             raise WireError(f"an agent may not send {type(message).__name__}")
         if isinstance(message, LeaveAnnounced) and message.node != link.node:
-            raise WireError(f"the agent of {link.node} speaks of {message.node[:64]!r}")
+            raise WireError(f"the agent of {link.node} reported on behalf of {message.node[:64]!r}")
         await link.deliver(message, deliver)
 
 
@@ -306,6 +316,6 @@ async def _receive(socket: WebSocket) -> bytes:
 
 
 async def refuse(socket: WebSocket, code: int, reason: str) -> None:
-    """Close with a reason; a peer that is already gone is no error."""
+    """Close the connection with a reason, ignoring a peer that has already disconnected."""
     with contextlib.suppress(RuntimeError, WebSocketDisconnect, OSError):
         await socket.close(code, reason.encode("ascii", "replace")[:120].decode())

@@ -1,6 +1,6 @@
-"""How often agents shall say that they are there and how far, and who of them has fallen silent.
+"""Sets the agents' heartbeat and progress intervals, and reports missed heartbeats.
 
-It reads the links and tells; whether anybody is silent is judged in the core.
+The decision logic is in `keepstep.core.detection.heartbeats`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from keepstep.core.events import Event
 from keepstep.wire.messages import AgentWelcome, JobSpec
 
 A_MOMENT_S = 0.001
-# An agent within this very process cannot fall silent alone, and the cores are the ranks'.
+# An agent embedded in this process cannot fail on its own, so longer intervals leave more CPU to the ranks.
 OWN_PACE_S, OWN_PROGRESS_S = 1.0, 0.6
-# Agents are told of another pace only when it differs by so much from the one they know.
+# Send an agent new intervals only if they grow by at least this factor.
 PACE_CHANGE = 1.25
 
 
 class Heartbeats:
-    """Over all of one controller's agents. `put` gets what silence_events has; `run` until cancelled."""
+    """Monitors the heartbeats of all agents. `run` passes heartbeat events to `put` until it is cancelled."""
 
     def __init__(
         self, links: Mapping[str, AgentLink], spec: JobSpec, put: Callable[[Event], None], timeout_s: float
@@ -31,13 +31,15 @@ class Heartbeats:
         self._links = links
         self._spec = spec
         self._put = put
-        self._quickest_s = 0.0  # no agent was told to speak of its workers more often
+        self._quickest_s = 0.0  # lower bound of the agents' progress intervals
         self._watch = SilenceWatch(timeout_s, doubt_s=min(ASKING_S, timeout_s / 2))
 
     def welcome(self, link: AgentLink) -> AgentWelcome:
-        """What an agent is told when it joins. Others are told anew, should there be too many for their pace."""
+        """Build the welcome for a joining agent, and slow down the other agents if the job has outgrown their
+        intervals.
+        """
         agents = len(self._links)
-        # Thousands join one after the other: the rest are gone through only when it is too much for somebody.
+        # Thousands may join in a row, so scan the others only when at least one needs an update.
         if self._quickest_s * PACE_CHANGE < progress_s(agents):
             others = [other for other in self._links.values() if other is not link and other.connected]
             for other in others:
@@ -48,7 +50,7 @@ class Heartbeats:
 
     async def run(self) -> None:
         while True:
-            # Beside ranks that use every core each waking costs them; and of thousands each look costs milliseconds.
+            # Each wakeup takes CPU from local ranks, and checking thousands of links takes milliseconds.
             least_s = heartbeat_s(len(self._links)) / 4
             await asyncio.sleep(max(least_s, self._watch.pause_s(time.monotonic()) + A_MOMENT_S))
             if self._watch.is_early(time.monotonic()):

@@ -1,6 +1,7 @@
-"""Puts one question to any number of agents (see `keepstep.agent.control.rpc`) and waits for their answers together.
+"""Sends one request to many agents (see `keepstep.agent.control.rpc`) and gathers their answers.
 
-Thousands may be asked after an incident: the question is encoded once, and there is one deadline and no task for each.
+An incident may involve thousands of agents, so the request is encoded once and there is no per-agent task or
+timer.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ async def ask_all(
     about: Mapping[str, Any],
     timeout_s: float | None,
 ) -> list[Answer]:
-    """As many answers as `nodes`, in their order; who cannot answer, or does not in time, has one that is not `ok`.
+    """Return one answer per node, in order. A node that fails or times out gets an answer with `ok=False`.
 
-    `timeout_s` None: the agents shall do what the question takes, and say nothing. There are no answers then.
+    If `timeout_s` is None, the agents execute the request without replying, and the result is empty.
     """
     if timeout_s is None:
         order = encode(Ask(request=0, what=what, about=about))
@@ -44,7 +45,7 @@ async def ask_all(
             if node in links:
                 links[node].send(order)
             if place % YIELD_AFTER == 0:
-                await asyncio.sleep(0)  # a failure elsewhere does not wait for thousands to be told
+                await asyncio.sleep(0)  # let the controller handle failures in the meantime
         return []
     request = next(_requests)
     question = encode(Ask(request=request, what=what, about=about))

@@ -1,4 +1,4 @@
-"""The controller's HTTP API: read the job's state, ask it to stop. Every request shows a token."""
+"""The controller's HTTP API: job status and control. All requests require a token."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ if TYPE_CHECKING:
 def build_app(
     controller: Controller, *, open_metrics: bool = False, beside: Callable[[], str | None] = lambda: None
 ) -> Starlette:
-    """All routes of one controller. `open_metrics`: this machine's processes need no token for /metrics.
+    """Build the application for one controller.
 
-    `beside`: where others reach the agent in the controller's own process, None without one; empty until it listens.
+    If `open_metrics` is set, loopback clients can read /metrics without a token. `beside()` returns the
+    advertised address of the embedded agent: None if there is no such agent, and "" until it listens.
     """
 
     async def job(request: Request) -> Response:
-        """All that an agent has to know before it joins: thousands ask when a large job begins."""
+        """Return what an agent needs before it joins. Kept cheap, because thousands call it when a large job
+        starts.
+        """
         where = beside()
         return JSONResponse({"job": controller.spec.job, **({} if where is None else {"beside": where})})
 
     async def status(request: Request) -> Response:
         most = request.query_params.get("most")
         if most is not None and not (most.isascii() and most.isdecimal() and len(most) < 10):
-            raise HTTPException(400, "most is a number of ranks")
+            raise HTTPException(400, "most must be a number of ranks")
         return JSONResponse(controller.status(None if most is None else int(most)))
 
     async def incidents(request: Request) -> Response:
@@ -87,7 +90,7 @@ def build_app(
 
 
 async def _hard(request: Request) -> bool:
-    """`{"hard": true}` or nothing. Anything else is refused with 400."""
+    """Parse an optional `{"hard": true}` body. Anything else is rejected with 400."""
     body = await body_of(request)
     if not body:
         return False
@@ -103,9 +106,9 @@ async def _error(request: Request, error: Exception) -> Response:
 
 
 class _RequireToken:
-    """Answers 401 without a token of this job, 403 when the reader's token asks for more than to read.
+    """Middleware that returns 401 without a valid token, and 403 for a write with the read-only token.
 
-    Agents show theirs in their first message.
+    Agents authenticate in their first WebSocket message instead.
     """
 
     def __init__(self, app: ASGIApp, token: str, open_metrics: bool) -> None:
@@ -124,7 +127,7 @@ class _RequireToken:
         if self._open_metrics and request.url.path == "/metrics" and _is_of_this_machine(request):
             return None
         scheme, _, shown = request.headers.get("authorization", "").partition(" ")
-        # Both are always compared, so that the time taken tells nothing.
+        # Always compare both, to avoid a timing side channel.
         full = same_token(shown.strip(), self._token)
         reader = same_token(shown.strip(), self._read_token)
         if scheme.lower() != "bearer" or not (full or reader):
@@ -133,7 +136,8 @@ class _RequireToken:
         if not full and request.method not in ("GET", "HEAD"):
             return JSONResponse(
                 {
-                    "error": "this token may only read: changes need the job's own (the file token beside token.read)"
+                    "error": "this token is read-only: changes need the job's full token (the file `token`, "
+                    "next to `token.read`)"
                 },
                 403,
             )
@@ -141,7 +145,7 @@ class _RequireToken:
 
 
 def _is_of_this_machine(request: Request) -> bool:
-    """By the address it comes from: loopback has no strangers but other users of the machine."""
+    """Return whether the client connects from a loopback address. That includes other users of this machine."""
     try:
         return request.client is not None and ipaddress.ip_address(request.client.host).is_loopback
     except ValueError:

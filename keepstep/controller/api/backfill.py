@@ -1,4 +1,4 @@
-"""What `keepstep fill` asks for: low-priority commands queued and taken back, refused with one line."""
+"""Routes for `keepstep fill`: add and remove backfill jobs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_PRIORITY = 1000
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`POST /api/fill` and `/api/fill/remove`; 409 with the reason when it cannot be done."""
+    """Return `POST /api/fill` and `/api/fill/remove`. A rejected request gets 409 with the reason."""
 
     async def put(event: BackfillAdded | BackfillRemoved) -> Response:
         refusal = await controller.request(event)
@@ -35,7 +35,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
     async def remove(request: Request) -> Response:
         body = await object_of(request)
         if set(body) != {"fill"} or type(body["fill"]) is not int:
-            raise HTTPException(400, 'expected {"fill": its number}')
+            raise HTTPException(400, 'expected {"fill": <job number>}')
         return await put(BackfillRemoved(fill=body["fill"]))
 
     return [
@@ -50,11 +50,13 @@ def _added(body: dict[str, Any]) -> BackfillAdded:
         raise HTTPException(400, f"unknown field {unknown[0][:40]!r}")
     command, priority = body.get("command"), body.get("priority", 0)
     if not isinstance(command, list) or not command or len(command) > MAX_WORDS:
-        raise HTTPException(400, f"command must be a list of 1 to {MAX_WORDS} words")
+        raise HTTPException(400, f"command must be a list of 1 to {MAX_WORDS} strings")
     if not all(isinstance(word, str) and "\0" not in word for word in command) or not command[0]:
-        raise HTTPException(400, "command must consist of words without NUL, the first not empty")
+        raise HTTPException(
+            400, "command must consist of strings without NUL, and the first must not be empty"
+        )
     if type(priority) is not int or abs(priority) > MAX_PRIORITY:
-        raise HTTPException(400, f"priority must be a whole number from -{MAX_PRIORITY} to {MAX_PRIORITY}")
+        raise HTTPException(400, f"priority must be an integer from -{MAX_PRIORITY} to {MAX_PRIORITY}")
     texts = {}
     for name in ("directory", "by"):
         value = body.get(name, "")

@@ -1,4 +1,4 @@
-"""The bodies of requests to the API: bounded, and JSON; what they mean is the affair of who asks for them."""
+"""Reads and parses JSON request bodies, with a size limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_BODY_BYTES = 64 << 10
 
 
 async def body_of(request: Request) -> bytes:
-    """The request's bytes. Raises HTTPException 413."""
+    """Read the request body. Raises HTTPException 413 if it is too large."""
     data = bytearray()
     async for chunk in request.stream():
         data += chunk
@@ -22,7 +22,7 @@ async def body_of(request: Request) -> bytes:
 
 
 def parsed(data: bytes) -> Any:
-    """The JSON value in it. Raises HTTPException 400."""
+    """Parse JSON. Raises HTTPException 400 if it is invalid."""
     try:
         return json.loads(data)
     except (ValueError, RecursionError):
@@ -30,7 +30,7 @@ def parsed(data: bytes) -> Any:
 
 
 async def object_of(request: Request) -> dict[str, Any]:
-    """The request's JSON object. Raises HTTPException 400 or 413 for anything else."""
+    """Read the body as a JSON object. Raises HTTPException 400 or 413 otherwise."""
     value = parsed(await body_of(request))
     if not isinstance(value, dict):
         raise HTTPException(400, "expected a JSON object")

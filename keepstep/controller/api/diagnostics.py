@@ -1,4 +1,4 @@
-"""What people fetch from nodes through the controller: evidence of incidents, lines of logs. It reads only."""
+"""Read-only routes that fetch incident diagnostics and logs from the nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_ABOUT_BYTES = 48 << 10
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
+    """Return `/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
 
     async def evidence(request: Request) -> Response:
         number, node = request.path_params["number"], request.path_params["node"]
@@ -53,7 +53,7 @@ async def _from(
 
 def _about(text: str) -> dict[str, Any]:
     if len(text) > MAX_ABOUT_BYTES:
-        raise HTTPException(413, "the question is too large")
+        raise HTTPException(413, "the query is too large")
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""What `keepstep health` asks: the newest readings of every node, and what the policy makes of them."""
+"""Route for `keepstep health`: each node's latest readings and the policy's decisions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`GET /api/health`. Signals are posted to `/api/signals`."""
+    """Return `GET /api/health`. Signals are posted to `/api/signals`."""
 
     async def readings(request: Request) -> Response:
         return JSONResponse({"job": controller.spec.job, **controller.health.report()})

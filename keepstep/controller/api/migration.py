@@ -1,4 +1,4 @@
-"""What `keepstep migrate`, `drain` and `undrain` ask for: requests about planned moves, refused with one line."""
+"""Routes for `keepstep migrate`, `drain` and `undrain`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ MAX_TEXT = 500
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`POST /api/moves`, `/api/drains` and `/api/undrains`; 409 with the reason when it cannot be done."""
+    """Return `POST /api/moves`, `/api/drains` and `/api/undrains`. A rejected request gets 409 with the
+    reason.
+    """
 
     async def put(event: MigrationRequested | DrainRequested | UndrainRequested) -> Response:
         refusal = await controller.request(event)
@@ -47,12 +49,12 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
 
 async def _body(request: Request, *, required: tuple[str, ...], texts: tuple[str, ...]) -> dict[str, Any]:
-    """The request's JSON object. Raises HTTPException 400 or 413 for anything that it should not be."""
+    """Read and validate the request's JSON object. Raises HTTPException 400 or 413."""
     body = await object_of(request)
     for name, value in body.items():
         if name == "rank" and "rank" in required:
             if type(value) is not int:
-                raise HTTPException(400, "rank must be a whole number")
+                raise HTTPException(400, "rank must be an integer")
         elif name not in texts:
             raise HTTPException(400, f"unknown field {name[:40]!r}")
         elif not isinstance(value, str) or len(value) > MAX_TEXT or not value.isprintable():

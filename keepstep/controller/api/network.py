@@ -1,4 +1,4 @@
-"""What `keepstep doctor --join` asks: the controller's clock, and clocks and network of the nodes."""
+"""Routes for `keepstep doctor --join`: the controller's clock, and the nodes' clocks and network."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ TIMEOUT_S = 15.0
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`GET /api/clock`; `POST /api/network`, which keeps the network busy for a few seconds, one at a time."""
+    """Return `GET /api/clock` and `POST /api/network`. The latter loads the network for seconds; one runs at
+    a time.
+    """
     measuring = asyncio.Lock()
 
     async def clock(request: Request) -> Response:
@@ -28,7 +30,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
     async def network(request: Request) -> Response:
         if measuring.locked():
-            raise HTTPException(409, "the network is being measured already: ask again in a few seconds")
+            raise HTTPException(409, "a network measurement is already running: retry in a few seconds")
         async with measuring:
             try:
                 async with asyncio.timeout(TIMEOUT_S):

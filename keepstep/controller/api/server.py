@@ -47,16 +47,14 @@ _LOOK_S = 0.2
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """A listening socket on the first address of `host` that is this machine's, loopback last.
+    """Return a listening socket on the first local address of `host`, trying loopback addresses last.
 
-    Raises UsageError, in one line, when there is none or the port cannot be had.
+    Raises UsageError if `host` has no local address or the port is unavailable.
     """
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError:
-        raise UsageError(
-            f"cannot listen on {host}: neither an address nor a name that is known here"
-        ) from None
+        raise UsageError(f"cannot listen on {host}: not an IP address or a resolvable host name") from None
     candidates = dict.fromkeys((family, address) for family, _, _, _, address in found)
     for family, address in sorted(candidates, key=lambda one: _is_loopback(str(one[1][0]))):
         sock = socket.socket(family, socket.SOCK_STREAM)
@@ -67,7 +65,7 @@ def bind(host: str, port: int) -> socket.socket:
         except OSError as error:
             sock.close()
             if error.errno == errno.EADDRNOTAVAIL:
-                continue  # another machine's: a name may stand for several
+                continue  # not local, but the name may resolve to other addresses
             if error.errno == errno.EADDRINUSE:
                 raise UsageError(f"port {port} on {host} is in use: choose another") from None
             raise UsageError(f"cannot listen on {host} port {port}: {error.strerror}") from None
@@ -180,19 +178,20 @@ class WebSocketProtocol(asyncio.BufferedProtocol):
 class _QuietServer(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Signals are the command's affair: a Ctrl-C must end workers first, the listener last."""
+        """Leave signal handling to the command: on Ctrl-C, workers must stop before the listener."""
         yield
 
     async def main_loop(self) -> None:
-        """uvicorn's own, at the times at which an embedded agent looks round as well: one waking for both."""
+        """Run uvicorn's loop, aligned with the embedded agent's polling so that both share one wakeup."""
         while not await self.on_tick(0):
             await asyncio.sleep(_LOOK_S - time.monotonic() % _LOOK_S)
 
 
 class Server:
-    """Serves one application on one bound socket until `stop`.
+    """Serves an application on a bound socket until `stop` is called.
 
-    `name`: what others call this host, where that is not the socket's address. Raises UsageError (`tls`).
+    `name` is the host name to put in `url`, if it differs from the socket's address. Raises UsageError if
+    `tls` is invalid.
     """
 
     def __init__(
@@ -210,7 +209,7 @@ class Server:
             log_config=None,
             access_log=False,
             lifespan="off",
-            ws=WebSocketProtocol,  # type: ignore[arg-type]
+            ws=WebSocketProtocol,
             ws_max_size=MAX_FRAME_BYTES,
             ws_max_queue=64,
             ws_ping_interval=PING_S,
@@ -225,14 +224,14 @@ class Server:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to serve; connections made before the first turn of the loop wait in the backlog."""
+        """Start serving. Connections made before the task first runs wait in the backlog."""
         self._task = asyncio.create_task(self._server.serve(sockets=[self._sock]), name="controller-server")
 
     async def stop(self) -> None:
-        """Close the listener and what is still connected, within a few seconds."""
+        """Close the listener and all connections, within a few seconds."""
         self._server.should_exit = True
         if self._task is not None:
-            # uvicorn says farewell also to a connection that is closing already, and stumbles over it.
+            # uvicorn raises InvalidState when it sends a close frame on a connection that is already closing.
             with contextlib.suppress(asyncio.TimeoutError, asyncio.CancelledError, InvalidState):
                 await asyncio.wait_for(self._task, _STOP_TIMEOUT_S + 2)
         self._sock.close()

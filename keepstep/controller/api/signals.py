@@ -1,4 +1,4 @@
-"""Health signals that somebody posts: checked here, judged by the policy in the machine."""
+"""Route for posting health signals. They are validated here and evaluated by the policy in the state machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_TEXT = 500
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`POST /api/signals`: one signal; 404 for a node that is not there."""
+    """Return `POST /api/signals`, which takes one signal. An unknown node gets 404."""
 
     async def signal(request: Request) -> Response:
         event = SignalSeen(**await _body(request))
@@ -38,7 +38,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
 
 async def _body(request: Request) -> dict[str, Any]:
-    """The signal's fields. Raises HTTPException 400 or 413 for anything that it should not be."""
+    """Read and validate the signal's fields. Raises HTTPException 400 or 413."""
     body = await object_of(request)
     for name, value in body.items():
         if name in TEXTS:
@@ -52,7 +52,7 @@ async def _body(request: Request) -> dict[str, Any]:
         else:
             raise HTTPException(400, f"unknown field {name[:40]!r}")
         if not fine:
-            raise HTTPException(400, f"{name} makes no sense")
+            raise HTTPException(400, f"{name} has an invalid value")
     for name in ("node", "source", "kind", "severity"):
         if not body.get(name):
             raise HTTPException(400, f"{name} is missing")

@@ -1,6 +1,6 @@
-"""Clocks and network between the nodes, measured through their agents when somebody asks.
+"""On-demand measurement of bandwidth, latency and clock offsets between nodes, through their agents.
 
-It brings agents together and takes their answers; whether a figure is good is judged elsewhere.
+The callers evaluate the results.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SECRET_BYTES = 32
 
 
 class Asking(Protocol):
-    """What is needed of the controller."""
+    """The part of the controller that this module uses."""
 
     @property
     def nodes(self) -> tuple[str, ...]: ...
@@ -34,7 +34,7 @@ class Asking(Protocol):
 
 
 async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
-    """What came of the core's order, as an event. Never raises."""
+    """Execute a `MeasureLink` action and return the result as an event. Never raises."""
     link = await measure_link(controller, order.node, order.to)
     return LinkMeasured(
         node=order.node,
@@ -48,7 +48,9 @@ async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
 async def measure_link(
     controller: Asking, node: str, to: str, *, most_bytes: int = BYTES, seconds: float = SECONDS
 ) -> dict[str, Any]:
-    """How fast `node` sends to `to`: `bytes_per_s`, `latency_s` of a round trip; or `detail`, why not. Never raises."""
+    """Measure `bytes_per_s` and round-trip `latency_s` from `node` to `to`. On failure, set `detail` instead
+    of raising.
+    """
     link: dict[str, Any] = {"from": node, "to": to, "bytes_per_s": None, "latency_s": None, "detail": ""}
     secret = secrets.token_hex(SECRET_BYTES)
     place = await controller.ask(to, "link.listen", {"secret": secret}, ANSWER_TIMEOUT_S)
@@ -67,7 +69,7 @@ async def measure_link(
 
 
 async def measure_network(controller: Asking) -> list[dict[str, Any]]:
-    """Each node to the next one, in a ring: every node sends once and receives once, few at the same time."""
+    """Measure the links of a ring over all nodes, so that each node sends once and receives once."""
     nodes = sorted(controller.nodes)
     if len(nodes) < 2:
         return []
@@ -79,7 +81,7 @@ async def measure_network(controller: Asking) -> list[dict[str, Any]]:
 
 
 def _rounds(pairs: Sequence[tuple[str, str]]) -> list[list[tuple[str, str]]]:
-    """No node sends and receives in one round, so that no measurement disturbs another."""
+    """Split the pairs into rounds in which no node appears twice, so that measurements do not interfere."""
     rounds = [list(pairs[0::2]), list(pairs[1::2])]
     if len(pairs) % 2:  # the last one shares a node with the first
         rounds.append([rounds[0].pop()])
@@ -87,7 +89,7 @@ def _rounds(pairs: Sequence[tuple[str, str]]) -> list[list[tuple[str, str]]]:
 
 
 async def measure_clocks(controller: Asking) -> list[dict[str, Any]]:
-    """By node: how far its clock is ahead of this machine's, at most `error_s` wrong. Never raises."""
+    """Measure how far each node's clock is ahead of the local one, to within `error_s`. Never raises."""
     return list(await asyncio.gather(*(_clock(controller, node) for node in sorted(controller.nodes))))
 
 

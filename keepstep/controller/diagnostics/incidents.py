@@ -1,8 +1,9 @@
-"""Asks the nodes what they saw of an incident, compares what the ranks say, and has it written down.
+"""Collects each incident's diagnostics from the nodes, compares the ranks and records the result in the
+ledger.
 
-It waits until training goes on (or a moment, when it does not): recovery never waits for evidence. What
-each node keeps is its own affair; here only the summaries come together. A death that explains itself needs few of
-them: beyond some dozens of nodes the others keep their part and do not tell it.
+Collection starts when training resumes, or after a short timeout, so recovery never waits for it. Nodes keep
+their own dumps and return only summaries. If a worker's death explains the incident, only the first
+`ASKED_FIRST` nodes return a summary.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ RECOVERY_WAIT_S = 1.0
 RETURN_WAIT_S = 5.0
 ANSWER_TIMEOUT_S = 8.0
 MAX_AT_ONCE = 4
-ASKED_FIRST = 64  # nodes; those that lost somebody are among them
-LONG_WAIT_S = 0.3  # whoever died after such a wait may have died of it
+ASKED_FIRST = 64  # nodes, starting with those that had a failure
+LONG_WAIT_S = 0.3  # a worker that waited this long before it died may have died because of the wait
 MAX_WAITERS_TOLD = 64
 MAX_NOTABLE = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Case:
-    """An incident that nobody has looked into, the generation that it ended, and where somebody was lost."""
+    """An incident awaiting collection, with the generation that it ended and the nodes that had failures."""
 
     incident: int
     generation: int
@@ -47,7 +48,7 @@ class _Case:
 
 
 class Inquiries:
-    """One inquiry for each incident. `note` writes into the ledger, `say` tells people."""
+    """Runs one collection per incident. `note` writes a ledger note; `say` logs a line for the user."""
 
     def __init__(
         self,
@@ -62,27 +63,24 @@ class Inquiries:
         self._note = note
         self._say = say
         self._generation: int | None = None
-        self._newest = 0  # incident that was looked into
+        self._newest = 0  # latest incident for which collection started
         self._victims: list[Mapping[str, Any]] = []  # of that incident
-        self._left: _Case | None = None  # what an earlier controller had not looked into
-        self._away: set[str] = set()  # nodes that it knew
+        self._left: _Case | None = None  # incident that a previous controller did not get to
+        self._away: set[str] = set()  # nodes known to the previous controller
         self._over: dict[int, asyncio.Event] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._places = asyncio.Semaphore(MAX_AT_ONCE)
         self._ending = asyncio.Event()
 
     def wrote(self, kind: str, body: Mapping[str, Any]) -> None:
-        """An entry was written: incidents open and close, generations follow each other.
-
-        A planned move is nobody's fault, unless somebody dies in it.
-        """
+        """Handle a new ledger entry. A planned migration is only investigated if a worker dies during it."""
         if (new := self._news(kind, body)) is not None:
             self._begin(new)
         elif kind == "incident_closed" and (over := self._over.get(int(body["number"]))) is not None:
             over.set()
 
     def resume(self, kind: str, body: Mapping[str, Any]) -> None:
-        """An entry that an earlier controller wrote: what it has looked into, or closed, is not looked into again."""
+        """Replay a previous controller's entry. Incidents that it closed or investigated are skipped."""
         if (new := self._news(kind, body)) is not None:
             self._left = new
         elif kind == "incident_closed" or (kind == "note" and body.get("about") == "evidence"):
@@ -93,7 +91,9 @@ class Inquiries:
             self._away.discard(str(body["node"]))
 
     def take_up(self) -> None:
-        """Look into the incident that an earlier controller left open: its agents still know how the ranks stood."""
+        """Start collection for the incident that a previous controller left open. The agents still have the
+        data.
+        """
         if self._left is not None:
             self._begin(self._left, self._away)
 
@@ -125,7 +125,7 @@ class Inquiries:
         task.add_done_callback(self._done)
 
     async def finish(self, timeout_s: float) -> None:
-        """The job ends: what is under way is brought to its end, within `timeout_s`."""
+        """Wait up to `timeout_s` for running collections when the job ends, then cancel them."""
         self._ending.set()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
@@ -135,10 +135,10 @@ class Inquiries:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("an incident's evidence could not be gathered", exc_info=error)
+            log.error("failed to collect diagnostics for an incident", exc_info=error)
 
     async def _return(self, away: Collection[str]) -> None:
-        """Agents come back to a new controller within seconds; one that does not is not waited for."""
+        """Wait up to `RETURN_WAIT_S` for agents to reconnect to a new controller."""
         until_s = time.monotonic() + RETURN_WAIT_S
         while not self._ending.is_set() and time.monotonic() < until_s and set(away) - set(self._nodes()):
             await asyncio.sleep(0.05)
@@ -167,7 +167,7 @@ class Inquiries:
     async def _ask(
         self, case: _Case, nodes: Sequence[str], timeout_s: float | None
     ) -> dict[str, dict[str, Any]]:
-        """Have the nodes write their evidence; what they tell of it, unless `timeout_s` is None."""
+        """Ask the nodes to write their diagnostics, and return their summaries unless `timeout_s` is None."""
         about = {
             "incident": case.incident,
             "generation": case.generation,
@@ -179,25 +179,25 @@ class Inquiries:
 
 
 async def understood_all(nodes: Sequence[str], answers: Sequence[Answer]) -> dict[str, dict[str, Any]]:
-    """Node -> its summary. Of thousands that takes seconds, in which others want to be heard."""
+    """Parse the summaries, keyed by node. Runs in a thread because thousands of them take seconds."""
     return await asyncio.to_thread(
         lambda: {node: understood(answer) for node, answer in zip(nodes, answers, strict=False)}
     )
 
 
 def understood(answer: Answer) -> dict[str, Any]:
-    """A node's summary; {"error": why} when there is none."""
+    """Parse a node's summary, or return `{"error": reason}`."""
     if not answer.ok:
         return {"error": answer.detail}
     try:
         value = json.loads(answer.data)
     except ValueError:
         return {"error": "the answer is not JSON"}
-    return value if isinstance(value, dict) else {"error": "the answer is no object"}
+    return value if isinstance(value, dict) else {"error": "the answer is not a JSON object"}
 
 
 def compare(told: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
-    """The rank to blame, from all nodes' summaries and the incident's victims."""
+    """Determine the rank to blame from the nodes' summaries and the incident's victims."""
     return assign_blame(rank_views(told), {victim["rank"]: victim["cause"] for victim in victims})
 
 
@@ -209,7 +209,7 @@ def rank_views(told: Sequence[Mapping[str, Any]]) -> list[RankView]:
             try:
                 views.append(_view(worker))
             except (KeyError, ValueError, TypeError):
-                log.warning("a node's summary of a worker makes no sense")
+                log.warning("ignoring a malformed worker summary")
     return views
 
 
@@ -238,7 +238,7 @@ def _view(worker: Mapping[str, Any]) -> RankView:
     )
 
 
-@functools.lru_cache(maxsize=4096)  # the members of a group called the same
+@functools.lru_cache(maxsize=4096)  # members of a group report identical calls
 def _call(sequence: int, operation: str, size: int, unended: bool, peer: int | None) -> CallView:
     return CallView(
         sequence=int(sequence),
@@ -250,7 +250,7 @@ def _call(sequence: int, operation: str, size: int, unended: bool, peer: int | N
 
 
 def _is_news(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
-    """Whether the finding says more than the failure that the incident has already reported."""
+    """Return whether the finding adds anything to the failure that the incident already reported."""
     dead = {w["rank"] for summary in told.values() for w in summary.get("workers", ()) if not w["alive"]}
     if finding.kind == "outsider":
         return not set(finding.ranks) <= dead
@@ -258,7 +258,9 @@ def _is_news(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
 
 
 def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
-    """Somebody died who had not waited for anybody, and no living rank stood outside."""
+    """Return whether a death explains the incident: the victim was not waiting, and no live rank missed a
+    collective.
+    """
     dead = [
         worker for summary in told.values() for worker in summary.get("workers", ()) if not worker["alive"]
     ]
@@ -272,7 +274,7 @@ def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[s
 def _body(
     case: _Case, nodes: Sequence[str], told: Mapping[str, Mapping[str, Any]], finding: Finding
 ) -> dict[str, Any]:
-    """What the ledger keeps: where the files are, who waited, what the kernel said; bounded."""
+    """Build the ledger note, bounded in size: file locations, waiting ranks and notable kernel messages."""
     workers = [(node, worker) for node, summary in told.items() for worker in summary.get("workers", ())]
     workers.sort(key=lambda entry: (entry[1]["alive"], -float(entry[1]["waited_s"])))
     keys = ("rank", "worker", "alive", "ended", "step", "phase", "waited_s", "state", "at", "stacks_from")

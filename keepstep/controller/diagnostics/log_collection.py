@@ -1,7 +1,7 @@
-"""Before the agents leave, what people may need of their nodes is brought into the controller's run directory.
+"""Copies diagnostics and log tails from the nodes into the controller's run directory when the job ends.
 
-Of each incident the evidence as a node packs it, and the last lines of its logs: nodes may be gone when somebody is
-paged. It is bounded in time and bytes; what stayed behind the commands that read here name. It reads nothing of it.
+The nodes may be gone by the time an operator investigates. Collection is limited in time and size; the
+commands that read the run directory report what is missing. The files are stored without being parsed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from keepstep.wire.messages import Answer
 
 AskAll = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Awaitable[Sequence[Answer]]]
 
-MOST_S = 3.0  # by which the end of a job may be later
+MOST_S = 3.0  # maximum delay added to the end of a job
 MOST_BYTES = 256 << 20
 NODES_AT_ONCE = 16
 
@@ -28,7 +28,7 @@ log = logging.getLogger("keepstep.controller")
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """One question to a node, and where the answer is kept."""
+    """One request to a node, and the path at which to store the answer."""
 
     what: str
     about: Mapping[str, Any]
@@ -36,7 +36,7 @@ class _Piece:
 
 
 class Bringing:
-    """`run_dir`: the controller's. `ask_all` puts a question to agents. `picture`: the job as its machine sees it."""
+    """Fetches files into the controller's `run_dir`. `snapshot()` returns the state machine's snapshot."""
 
     def __init__(self, run_dir: Path, ask_all: AskAll, picture: Callable[[], Mapping[str, Any]]) -> None:
         self._picture = picture
@@ -52,10 +52,11 @@ class Bringing:
         places: Mapping[int, tuple[str, int]],
         hurry: asyncio.Event,
     ) -> None:
-        """From `nodes`, within MOST_S, and no longer than until `hurry`. `places`: worker -> node, slot.
+        """Collect from `nodes` for at most `MOST_S`, or until `hurry` is set. `places` maps worker to node
+        and slot.
 
-        The newest incident comes first: most likely the job has ended in it. A job that never had a generation
-        has failed at its start, before the eyes of whoever started it.
+        The latest incident comes first, because it most likely ended the job. A job that never had a
+        generation is skipped: it failed at startup, where the user saw the error.
         """
         if hurry.is_set() or self._picture()["generation"] is None:
             return
@@ -74,7 +75,7 @@ class Bringing:
         everything.cancel()
 
     def _write_here(self, places: Mapping[int, tuple[str, int]]) -> set[str]:
-        """Nodes that share this run directory: all that they know lies here."""
+        """Return the nodes that share this run directory and so have nothing to copy."""
         try:
             names = set(os.listdir(self._run.path / "logs"))
         except OSError:
@@ -95,14 +96,19 @@ class Bringing:
             for piece in pieces:
                 (answer,) = await self._ask_all((node,), piece.what, piece.about, MOST_S)
                 if not answer.ok or len(answer.data) > self._room:
-                    log.info("%s of %s is not kept here: %s", piece.what, node, answer.detail or "no room")
+                    log.info(
+                        "did not collect %s from %s: %s",
+                        piece.what,
+                        node,
+                        answer.detail or "size limit reached",
+                    )
                 elif answer.data:
                     self._room -= len(answer.data)
                     await asyncio.to_thread(_keep, piece.path, answer.data)
 
 
 def _told_by(incidents: Sequence[Mapping[str, Any]]) -> dict[str, list[int]]:
-    """Node -> the incidents of which it has kept something, the newest first."""
+    """Map each node to the incidents for which it has diagnostics, newest first."""
     found: dict[str, list[int]] = {}
     for incident in reversed(incidents):
         for one in (incident.get("gathered") or {}).get("nodes") or ():
@@ -116,4 +122,4 @@ def _keep(path: Path, data: bytes) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_private(path, data)
     except OSError as error:
-        log.info("%s cannot be written: %s", path, error.strerror)
+        log.info("cannot write %s: %s", path, error.strerror)

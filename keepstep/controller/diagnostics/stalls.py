@@ -1,8 +1,9 @@
-"""When no rank of the job moves for a while: asks every node how its ranks stand, and who is waited for.
+"""Diagnoses stalls: when no rank makes progress for a while, finds the ranks that the others are waiting for.
 
-A node's agent sees only its own ranks; that its one rank is waited for by those of other nodes it hears
-from here. Whether that rank is given up stays the agent's judgement (`keepstep.core.detection.hangs`): slow is not
-dead. A stall caused by ranks that disagree on the number of steps ends the job. Nothing is asked while steps go on.
+An agent sees only its own ranks, so the controller tells it when ranks on other nodes wait for one of them.
+The agent still decides whether that rank hangs or is just slow (`keepstep.core.detection.hangs`). A stall
+caused by ranks that disagree on the number of steps ends the job. No requests are sent while training makes
+progress.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Standstill:
         self._task: asyncio.Task[None] | None = None
 
     def saw(self, event: Event) -> None:
-        """Any rank's step is a move."""
+        """Record progress by any rank."""
         if isinstance(event, Progressed) or (isinstance(event, NodeProgressed) and event.steps):
             now_s = time.monotonic()
             if self._task is None:
@@ -68,7 +69,9 @@ class Standstill:
             self._task.cancel()
 
     def patience_s(self) -> float:
-        """How long the job may stand before anybody is asked: longer than its own pace explains."""
+        """Return how long the job may go without progress before it counts as stalled, given its recent step
+        times.
+        """
         pace_s = PACE_FACTOR * max(self._intervals, default=0.0)
         return max(self._shortest_stall_s(), min(pace_s, self._hang_timeout_s))
 
@@ -116,12 +119,14 @@ class Standstill:
                 text = await self._inquire()
                 if text and still_s > SAY_AFTER_S and not said:
                     said = True
-                    self._say(f"no rank has moved for {still_s:.0f} s: {text}", "warning")
+                    self._say(f"no rank has made progress for {still_s:.0f} s: {text}", "warning")
                 due_s = time.monotonic() + pause_s
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
 
     async def _inquire(self) -> str:
-        """Tell the nodes whose ranks are waited for. Returns the finding, when there is one."""
+        """Notify the nodes whose ranks are being waited for. Return the finding's text, or "" if there is
+        none.
+        """
         told = await self._ask("stands")
         finding = await asyncio.to_thread(lambda: find_outsider(rank_views(list(told.values()))))
         if finding.kind == "nobody":

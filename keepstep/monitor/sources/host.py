@@ -1,4 +1,4 @@
-"""The machine itself: memory and its pressure, full disks, heat of its sensors, jumps of its clock."""
+"""Health source for the host: memory usage and pressure, disk usage, temperatures and clock jumps."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ from keepstep.core.events import SignalSeen
 from keepstep.monitor.source import NotHereError, Place, judged
 
 MEMORY_WARN, MEMORY_CRITICAL = 0.95, 0.98
-PRESSURE_WARN, PRESSURE_CRITICAL = 0.20, 0.60  # share of time in which everything waits for memory
+PRESSURE_WARN, PRESSURE_CRITICAL = 0.20, 0.60  # fraction of time in which all processes wait for memory
 DISK_WARN, DISK_CRITICAL = 0.95, 0.99
 JUMP_S = 0.5
 MAX_SENSORS = 64
 
 
 def clock_offset_s() -> float:
-    """How far the clock of the wall stands from that since boot: constant but for jumps and slewing."""
+    """Return wall time minus boot time, which is constant except for clock jumps and slewing."""
     return time.clock_gettime(time.CLOCK_REALTIME) - time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class HostSource:
-    """`folders`: whose disks are watched. `offset_s`, `pressure`: where those are read."""
+    """Monitors the host and the disks that hold `folders`. `pressure` and `offset_s` override where those are
+    read.
+    """
 
     name = "host"
-    needs = "Linux and the package psutil"
+    needs = "Linux and the psutil package"
     kinds: Mapping[str, str] = {
-        "memory_used": "share of the memory that is used (95%, 98%)",
-        "memory_pressure": "share of time in which every process waits for memory (20%, 60%)",
-        "disk_used": "share of a disk that is used (95%, 99%): of the run directory, /dev/shm, /tmp",
-        "temperature": "°C, where the sensor itself names a critical limit",
-        "clock_jump": "s by which the clock jumped (0.5)",
+        "memory_used": "fraction of memory in use (95%, 98%)",
+        "memory_pressure": "fraction of time in which all processes wait for memory (20%, 60%)",
+        "disk_used": "fraction of disk space in use (95%, 99%) for the run directory, /dev/shm and /tmp",
+        "temperature": "°C, for sensors that report a critical limit",
+        "clock_jump": "size of a clock jump in seconds (0.5)",
     }
     interval_s = 5.0
 
@@ -54,12 +56,12 @@ class HostSource:
         try:
             import psutil
         except ImportError:
-            raise NotHereError("the package psutil") from None
+            raise NotHereError("the psutil package") from None
         self._psutil = psutil
         self._last_offset_s = self._offset_s()
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         yield from self._clock()
@@ -78,10 +80,10 @@ class HostSource:
         count = 0
         for chip, sensors in self._psutil.sensors_temperatures().items():
             for sensor in sensors:
-                limit = sensor.critical  # "high" is reached by a busy disk
+                limit = sensor.critical  # not "high", which a busy disk reaches in normal use
                 count += 1
                 if not limit or limit <= 0 or count > MAX_SENSORS:
-                    continue  # without the sensor's own limit a temperature means nothing
+                    continue  # a temperature cannot be evaluated without the sensor's limit
                 yield self._of(
                     "temperature", sensor.current, limit, None, f"{chip}/{sensor.label or count}"[:64]
                 )
@@ -102,7 +104,9 @@ class HostSource:
             )
 
     def _stalled(self) -> float | None:
-        """The share of the last 10 s in which every process waited for memory; None: this kernel does not say."""
+        """Return the fraction of the last 10 s in which all processes waited for memory, or None without
+        kernel support.
+        """
         try:
             lines = self._pressure.read_text().splitlines()
             fields = next(line for line in lines if line.startswith("full")).split()

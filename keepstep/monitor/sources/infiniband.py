@@ -1,6 +1,6 @@
-"""InfiniBand and RoCE ports as the kernel counts them in /sys: links that go down, recover, or garble symbols.
+"""Health source for InfiniBand and RoCE ports: link and symbol error counters from /sys.
 
-A port carries the whole node's traffic: what it says is about the node. What a port does not count is left out.
+A port carries the whole node's traffic, so its signals apply to the node. Missing counters are skipped.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from keepstep.monitor.source import NotHereError, Place, Rises
 PORTS = Path("/sys/class/infiniband")
 MAX_PORTS = 128
 ACTIVE = 4
-# By how much each must rise between two readings to be loud; a good link garbles a few symbols an hour.
+# Increase between two readings that triggers a warning. A healthy link has a few symbol errors per hour.
 LOUD: Mapping[str, int] = {"link_downed": 1, "link_error_recovery": 1, "symbol_error": 10}
 
 
 class InfinibandSource:
-    """`root`: where the adapters are listed."""
+    """Monitors the ports of the adapters listed under `root`."""
 
     name = "infiniband"
     needs = "an InfiniBand or RoCE adapter in /sys/class/infiniband"
     interval_s = 10.0
     kinds: Mapping[str, str] = {
-        "link_downed": "times that the link went down; warn: a new one",
-        "link_error_recovery": "times that the link had to recover; warn: a new one",
-        "symbol_error": "garbled symbols; warn: 10 new ones between two readings",
-        "port_state": "4: active; warn: a port that was active is not",
+        "link_downed": "number of times the link went down; warns on an increase",
+        "link_error_recovery": "number of link error recoveries; warns on an increase",
+        "symbol_error": "number of symbol errors; warns on an increase of 10 between two readings",
+        "port_state": "4 means active; warns when an active port becomes inactive",
     }
 
     def __init__(self, place: Place, root: Path = PORTS) -> None:
@@ -42,7 +42,7 @@ class InfinibandSource:
             raise NotHereError(f"an InfiniBand or RoCE adapter in {self._root}")
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         for port in self._ports():
@@ -54,7 +54,7 @@ class InfinibandSource:
             if (state := _number(port / "state")) is not None:
                 if state == ACTIVE:
                     self._active.add(device)
-                lost = device in self._active and state != ACTIVE  # one that was never used may be down
+                lost = device in self._active and state != ACTIVE  # an unused port may be down
                 yield self._signal("port_state", device, "warn" if lost else "info", state)
 
     def _ports(self) -> list[Path]:
@@ -75,7 +75,7 @@ class InfinibandSource:
 
 
 def _number(path: Path) -> float | None:
-    """The number that the file begins with ("4: ACTIVE"); None: it has none."""
+    """Return the number at the start of the file, as in "4: ACTIVE", or None."""
     try:
         return float(int(path.read_text().split(":")[0]))
     except (OSError, ValueError):

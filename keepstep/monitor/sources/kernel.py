@@ -1,4 +1,4 @@
-"""The kernel's log: NVIDIA's Xid lines, and the machine checks of the processor and its memory."""
+"""Health source for the kernel log: NVIDIA Xid errors, and CPU and memory machine checks."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ _MACHINE_CHECK = re.compile(r"Machine [Cc]heck (?:Exception|events logged)|Hardw
 
 
 def severity_of_xid(code: int) -> str:
-    """How loud it is; what follows is the policy's affair."""
+    """Return an Xid's severity. The policy decides how to respond."""
     return "warn" if code in OF_APPLICATIONS else "critical"
 
 
 class KernelSource:
-    """`path`: /dev/kmsg, or a file that a logger writes (rotation is followed)."""
+    """Reads the kernel log from `path`: /dev/kmsg or a log file, which is followed across rotation."""
 
     name = "kernel"
-    needs = "permission to read /dev/kmsg, or the file that a logger writes the kernel's lines to"
+    needs = "permission to read /dev/kmsg or a kernel log file"
     kinds: Mapping[str, str] = {
-        "xid": "NVIDIA's error codes, with the GPU's slot",
-        "machine_check": "machine checks, hardware errors, memory errors that could not be corrected",
+        "xid": "NVIDIA Xid error codes, with the GPU's slot",
+        "machine_check": "machine checks, hardware errors and uncorrectable memory errors",
     }
     interval_s = 1.0
 

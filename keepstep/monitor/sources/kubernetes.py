@@ -1,7 +1,7 @@
-"""What Kubernetes thinks of this node: taints that were put on it, and conditions that trouble it.
+"""Health source for this node's Kubernetes taints and conditions.
 
-The node object is read from the API, or from a file that something else keeps up to date. Taints that were there
-at the start are how the node is: GPU nodes have some for good.
+The Node object is read from the API, or from a file that another process keeps up to date. Taints present at
+startup are considered normal, because GPU nodes often have permanent ones.
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ from keepstep.monitor.readers import fetched
 from keepstep.monitor.source import NotHereError, Place
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-PRESSURE = "-pressure"  # the kubelet's own word for a moment; the condition says the same
+PRESSURE = "-pressure"  # transient kubelet taints, which duplicate a condition
 
 
 class KubernetesSource:
-    """`where`: the node object's URL or file; "": of `node` in the cluster's API, by the pod's own account."""
+    """Reads the Node object from the URL or file `where`, or by default `node` from the API with the pod's
+    service account.
+    """
 
     name = "kubernetes"
-    needs = "a pod that knows its node (`NODE_NAME`) and may read it, or `file` in `[sources.kubernetes]`"
+    needs = "a pod with `NODE_NAME` set and permission to read its node, or `file` in `[sources.kubernetes]`"
     interval_s = 30.0
     kinds: Mapping[str, str] = {
-        "taint": "warn: a new taint, but for memory, disk and process pressure: cordoned, not ready, going away",
-        "condition": "warn: not ready, or any other condition that is true, as node-problem-detector sets them",
+        "taint": "warns on a new taint (cordoned, not ready, terminating), except memory, disk and PID pressure",
+        "condition": "warns if the node is not ready or any other condition is true, such as those from "
+        "node-problem-detector",
     }
 
     def __init__(self, place: Place, where: str = "", node: str = "", *, account: Path = ACCOUNT) -> None:
@@ -47,7 +50,7 @@ class KubernetesSource:
             os.environ.get("KUBERNETES_SERVICE_PORT", "443"),
         )
         if not host:
-            raise NotHereError("a pod of Kubernetes")
+            raise NotHereError("a Kubernetes pod")
         if not self._node:
             raise NotHereError("the node's name (NODE_NAME, from spec.nodeName by the downward API)")
         host = f"[{host}]" if ":" in host else host
@@ -58,19 +61,19 @@ class KubernetesSource:
             if error.code in (401, 403, 404):
                 raise NotHereError(f"permission to read the node {self._node} ({error})") from None
         except OSError:
-            return  # it will be asked again
+            return  # retry on the next poll
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         node = json.loads(self._read())
         if not isinstance(node, dict) or not isinstance(node.get("status"), dict):
-            raise ValueError(f"{self._where} is no node object")
+            raise ValueError(f"{self._where} is not a Node object")
         taints = {f"{one['key']}:{one['effect']}" for one in (node.get("spec") or {}).get("taints") or ()}
         if self._usual is None:
             self._usual = taints
-        self._usual &= taints  # one that comes back is new
+        self._usual &= taints  # a taint that is removed and added again counts as new
         for taint in sorted(taints):
             new = taint not in self._usual and not taint.partition(":")[0].endswith(PRESSURE)
             yield self._signal("taint", "warn" if new else "info", taint, taint)
@@ -82,7 +85,7 @@ class KubernetesSource:
     def _read(self) -> str:
         if not self._where.startswith("https://"):
             return fetched(self._where)
-        token = (self._account / "token").read_text().strip()  # renewed every hour
+        token = (self._account / "token").read_text().strip()  # rotated hourly
         return fetched(
             self._where, headers={"Authorization": f"Bearer {token}"}, authority=self._account / "ca.crt"
         )

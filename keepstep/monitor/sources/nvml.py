@@ -1,8 +1,6 @@
-"""NVIDIA's driver, asked through NVML: Xids as they happen, and every few seconds how each GPU is.
+"""Health source for NVIDIA GPUs through NVML: Xid events as they occur, and readings every few seconds.
 
-What a number means stands in `nvml_readings`; this file knows when to ask, and what to do when a GPU does not answer.
-
-What NVML's numbers say about one GPU. What a device does not support is left out; limits are the device's own.
+Readings that a device does not support are skipped. Limits come from the device.
 """
 
 from __future__ import annotations
@@ -19,16 +17,16 @@ from keepstep.monitor.sources.kernel import severity_of_xid
 
 # kind, severity, value, limit, part of the GPU
 Reading = tuple[str, str, float | None, float | None, str]
-# What an exporter of the same numbers tells as well.
+# Signal kinds shared with the Prometheus source.
 KINDS: Mapping[str, str] = {
-    "row_remap_pending": "1: a row waits to be remapped at the next reset",
-    "row_remap_failed": "1: a row could not be remapped",
-    "clocks_thermal": "1: clocks are held down by heat",
-    "clocks_power": "1: clocks are held down by the power brake",
-    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warn: a new one",
-    "ecc_aggregate": "uncorrected memory errors of the device's life; warn: a new one",
-    "nvlink_errors": "NVLink recoveries and CRC errors of data; warn: a new one",
-    "pcie_replays": "PCIe replays; warn: 100 new ones between two readings",
+    "row_remap_pending": "1 if a memory row will be remapped at the next reset",
+    "row_remap_failed": "1 if a memory row could not be remapped",
+    "clocks_thermal": "1 if clocks are thermally throttled",
+    "clocks_power": "1 if clocks are throttled by the power brake",
+    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warns on an increase",
+    "ecc_aggregate": "uncorrected memory errors over the device's lifetime; warns on an increase",
+    "nvlink_errors": "NVLink recoveries and data CRC errors; warns on an increase",
+    "pcie_replays": "PCIe replays; warns on an increase of 100 between two readings",
 }
 COUNTERS = frozenset({"ecc_volatile", "ecc_aggregate", "nvlink_errors", "pcie_replays"})
 
@@ -36,7 +34,7 @@ HEAT = 0x20 | 0x40  # software and hardware thermal slowdown
 POWER_BRAKE = 0x80
 REPLAYS = 100
 MAX_LINKS = 36
-LINK_COUNTERS = (1, 3)  # recoveries, CRC errors of data; replays and flow control come and go
+LINK_COUNTERS = (1, 3)  # recoveries and data CRC errors; replay and flow control errors are routine
 RECOVERY_FIELD = 230
 RECOVERY_NAMES = (
     *("None", "GPU Reset", "Node Reboot", "Drain P2P", "Drain and Reset"),
@@ -46,7 +44,7 @@ RECOVERY_NAMES = (
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One device: its number, what NVML knows it by, and its UUID where the driver tells it."""
+    """A GPU's index, NVML handle and UUID (if the driver reports one)."""
 
     index: int
     handle: Any
@@ -54,10 +52,10 @@ class Gpu:
 
 
 def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
-    """Everything about one GPU. Raises NVMLError when it is lost."""
+    """Yield all readings of one GPU. Raises NVMLError if the GPU is lost."""
 
     def asked(call: Callable[..., Any], *about: Any) -> Any:
-        """None: not supported by this device or this driver."""
+        """Call an NVML function. Return None if the device or driver does not support it."""
         try:
             return call(*about)
         except nvml.NVMLError as error:
@@ -90,7 +88,7 @@ def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
 
 
 def recovery_action(nvml: Any, gpu: Gpu) -> str:
-    """What the driver wants done, in the words of its own Xid 154; "" where it does not say."""
+    """Return the driver's recommended recovery action, worded like Xid 154, or "" if it is unavailable."""
     try:
         (value,) = nvml.nvmlDeviceGetFieldValues(gpu.handle, [RECOVERY_FIELD])
     except nvml.NVMLError:
@@ -109,7 +107,7 @@ def _temperatures(nvml: Any, handle: Any, asked: Callable[..., Any]) -> Iterator
     if value is not None:
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
         limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
-        if not limit:  # newer devices only say how far they are from it
+        if not limit:  # newer devices report only the margin to the limit
             margin = asked(nvml.nvmlDeviceGetMarginTemperature, handle)
             limit = None if margin is None else value + margin
         yield _warm(value, limit, "")
@@ -126,7 +124,7 @@ def _warm(value: float, limit: float | None, part: str) -> Reading:
 
 
 def _link_errors(nvml: Any, handle: Any, asked: Callable[..., Any]) -> int | None:
-    """Of all links together; None without NVLink."""
+    """Return the error count summed over all links, or None without NVLink."""
     total: int | None = None
     for link in range(MAX_LINKS):
         for counter in LINK_COUNTERS:
@@ -147,24 +145,24 @@ def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, loud: int = 1) -> Re
 
 
 READ_S = 5.0
-MAX_EVENTS = 256  # at one poll
+MAX_EVENTS = 256  # per poll
 XID, DOUBLE_BIT, RECOVERY_ACTION = 0x8, 0x2, 0x8000
-OF_RECOVERY = 154  # the Xid by which the driver names what it wants done
+OF_RECOVERY = 154  # the Xid with which the driver reports a recovery action
 
 
 class NvmlSource:
-    """Every GPU that the driver lists at the start; one that is missing later has vanished."""
+    """Monitors the GPUs that the driver lists at startup. One that is lost later is reported as vanished."""
 
     name = "nvml"
-    needs = "NVIDIA's driver and the package nvidia-ml-py (`pip install nvidia-ml-py`)"
+    needs = "the NVIDIA driver and the nvidia-ml-py package (`pip install nvidia-ml-py`)"
     interval_s = 1.0
     kinds: Mapping[str, str] = {
-        "xid": "NVIDIA's error codes; a double-bit error is 48, a recovery action 154",
-        "vanished": "a GPU that the driver listed and that it has lost",
-        "temperature": "°C of GPU and memory, by the device's own limits",
-        "ecc_sram_threshold": "1: the device's own limit of SRAM errors is passed",
+        "xid": "NVIDIA Xid error codes; 48 is a double-bit error, 154 a recovery action",
+        "vanished": "the driver has lost a GPU that it listed at startup",
+        "temperature": "GPU and memory temperature in °C, compared with the device's limits",
+        "ecc_sram_threshold": "1 if the device's SRAM error threshold is exceeded",
         **KINDS,
-        "memory_used": "share of the GPU's memory that is used; shown only",
+        "memory_used": "fraction of GPU memory in use; display only",
     }
 
     def __init__(self, place: Place) -> None:
@@ -179,11 +177,11 @@ class NvmlSource:
         try:
             import pynvml
         except ImportError:
-            raise NotHereError("the package nvidia-ml-py") from None
+            raise NotHereError("the nvidia-ml-py package") from None
         try:
             pynvml.nvmlInit()
         except pynvml.NVMLError as error:
-            raise NotHereError(f"NVIDIA's driver ({error})") from None
+            raise NotHereError(f"the NVIDIA driver ({error})") from None
         self._nvml = pynvml
         count = pynvml.nvmlDeviceGetCount()
         if not count:
@@ -203,7 +201,7 @@ class NvmlSource:
             except self._nvml.NVMLError as error:
                 if error.value != self._nvml.NVML_ERROR_GPU_IS_LOST:
                     raise
-                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost it")
+                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost the GPU")
 
     def close(self) -> None:
         if self._nvml is None:
@@ -223,7 +221,9 @@ class NvmlSource:
     # ---- events -----------------------------------------------------------------------------------
 
     def _listen(self) -> None:
-        """Xids are told by the driver; a device without that facility, or a lost one, has the kernel's log."""
+        """Subscribe to Xid events. Lost GPUs and those without event support are left to the kernel log
+        source.
+        """
         nvml = self._nvml
         if self._events is not None:
             nvml.nvmlEventSetFree(self._events)
@@ -251,8 +251,8 @@ class NvmlSource:
                 event = nvml.nvmlEventSetWait_v2(self._events, 0)
             except nvml.NVMLError as error:
                 if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not without_lost:
-                    # The whole set answers so from now on: a new one, of those that are there, hears the others.
-                    # The lost GPU is told of by its readings.
+                    # A lost GPU makes the whole event set fail from now on, so create a new set for the
+                    # remaining GPUs. The periodic readings report the lost one.
                     self._listen()
                     without_lost = True
                     continue

@@ -1,6 +1,8 @@
-"""What a Prometheus exporter says, in its text format: NVIDIA's DCGM exporter, or any other with metrics of your choice.
+"""Health source that scrapes a Prometheus exporter: NVIDIA's DCGM exporter, or any other with configured
+metrics.
 
-A GPU is known by its UUID where this machine's driver tells them, else by its number. It does not scrape Prometheus itself.
+GPUs are matched by UUID if the local driver reports UUIDs, and by index otherwise. This does not query a
+Prometheus server.
 """
 
 from __future__ import annotations
@@ -23,9 +25,13 @@ MAX_DEVICE = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metric:
-    """What a metric means. `how`: value, flag, counter, code or bits (any of `bits` is set); `part`: of the GPU.
+    """How to turn a metric into a signal.
 
-    `limits`: metrics that hold the value's limit, the first that is there; `loud`: by how much a counter must rise.
+    Attributes:
+        how: One of value, flag, counter, code, or bits (true if any of `bits` is set).
+        part: Suffix for the device name, such as "/memory".
+        limits: Metrics that hold the value's limit. The first one present is used.
+        warn_increase: The increase of a counter that triggers a warning.
     """
 
     kind: str
@@ -50,7 +56,7 @@ DCGM: Mapping[str, tuple[Metric, ...]] = {
     "DCGM_FI_DEV_ROW_REMAP_PENDING": (Metric(kind="row_remap_pending", how="flag"),),
     "DCGM_FI_DEV_ROW_REMAP_FAILURE": (Metric(kind="row_remap_failed", how="flag"),),
     "DCGM_FI_DEV_CLOCKS_EVENT_REASONS": _CLOCKS,
-    "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS": _CLOCKS,  # its older name
+    "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS": _CLOCKS,  # older name
     "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL": (Metric(kind="ecc_volatile", how="counter"),),
     "DCGM_FI_DEV_ECC_DBE_AGG_TOTAL": (Metric(kind="ecc_aggregate", how="counter"),),
     "DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": (_LINKS,),
@@ -69,16 +75,16 @@ class _Sample:
 
 
 class PrometheusSource:
-    """`where`: the exporter's URL, or a file in that format. `metrics`: more of them, name -> kind of signal."""
+    """Scrapes the URL or file `where`. `metrics` maps additional metric names to signal kinds."""
 
     name = "prometheus"
     needs = "an exporter: `url` or `file` in `[sources.prometheus]`"
     interval_s = 10.0
     kinds: Mapping[str, str] = {
-        "xid": "the last Xid of a GPU, when it changes",
-        "temperature": "°C of GPU and memory, by the limits that the exporter tells",
+        "xid": "a GPU's last Xid, reported when it changes",
+        "temperature": "GPU and memory temperature in °C, compared with the exporter's limits",
         **KINDS,
-        "*": "the metrics that `metrics` names; a counter is `warn` when it rises, a gauge is for your rules",
+        "*": "the metrics listed in `metrics`; a counter warns on an increase, a gauge is left to your rules",
     }
 
     def __init__(self, place: Place, where: str, metrics: Mapping[str, str] | None = None) -> None:
@@ -96,12 +102,12 @@ class PrometheusSource:
         self._cards = cards()
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         samples = list(self._samples(fetched(self._where)))
         at = {(sample.name, sample.device): sample.value for sample in samples}
-        counted: defaultdict[tuple[Metric, str], float] = defaultdict(float)  # of several links or metrics
+        counted: defaultdict[tuple[Metric, str], float] = defaultdict(float)  # summed over links and metrics
         holders: dict[tuple[Metric, str], Card | None] = {}
         for sample in samples:
             for metric in self._metrics.get(sample.name, ()):
@@ -111,9 +117,8 @@ class PrometheusSource:
                 elif (signal := self._signal(metric, sample, at)) is not None:
                     yield signal
         for sample in samples:
-            self._codes.setdefault(
-                sample.device, 0
-            )  # a GPU that never had an Xid may have no such metric yet
+            # A GPU that has never had an Xid may not export that metric yet.
+            self._codes.setdefault(sample.device, 0)
         for (metric, device), value in counted.items():
             severity = "warn" if self._rises.rose((metric.kind, device), value) >= metric.loud else "info"
             yield self._of(metric, device, holders[metric, device], severity, value=value, counter=True)
@@ -126,7 +131,7 @@ class PrometheusSource:
             case "code":
                 code, before = int(value), self._codes.get(sample.device)
                 self._codes[sample.device] = code
-                if before in (None, code) or not code:  # what was there before the watch is history
+                if before in (None, code) or not code:  # ignore an Xid from before monitoring started
                     return None
                 return self._of(metric, sample.device, sample.card, severity_of_xid(code), code=code)
             case "flag" | "bits":
@@ -167,7 +172,9 @@ class PrometheusSource:
         return signal if card is None else self._place.about(card, signal)
 
     def _samples(self, text: str) -> Iterable[_Sample]:
-        """Those of this machine's GPUs, and of no GPU at all. Raises ValueError for what is not in the format."""
+        """Yield the samples about this machine's GPUs or about no GPU. Raises ValueError if the text is
+        malformed.
+        """
         from prometheus_client.parser import text_string_to_metric_families
 
         wanted = {*self._metrics, *_OF_GPU, *_OF_MEMORY}

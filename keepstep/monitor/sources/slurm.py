@@ -1,6 +1,6 @@
-"""What Slurm thinks of this node: drained, failing or down, with the reason that somebody gave.
+"""Health source for this node's Slurm state: drained, failing or down, with the recorded reason.
 
-Slurm's own command is asked. It hangs while its controller is down, so that it has a deadline.
+Runs scontrol with a timeout, because it hangs while slurmctld is down.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ _REASON = re.compile(r"\bReason=(.*?)(?: \[[^\]]*\])?(?: \w+=.*)?$")
 
 
 class SlurmSource:
-    """`node`: its name in Slurm; "": the one that Slurm gave this process, else the host's."""
+    """Monitors the Slurm node named `node`, which defaults to SLURMD_NODENAME and then to the host name."""
 
     name = "slurm"
-    needs = "the command scontrol, and a Slurm that knows this node"
+    needs = "the scontrol command, and a Slurm cluster that includes this node"
     interval_s = 30.0
-    kinds: Mapping[str, str] = {"state": "the node's state; warn: drained, failing or down, with the reason"}
+    kinds: Mapping[str, str] = {
+        "state": "the node's state; warns if it is drained, failing or down, with the reason"
+    }
 
     def __init__(self, place: Place, node: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
         self._place = place
@@ -37,23 +39,24 @@ class SlurmSource:
 
     def start(self) -> None:
         if shutil.which(COMMAND) is None:
-            raise NotHereError(f"the command {COMMAND}")
+            raise NotHereError(f"the {COMMAND} command")
         try:
             self._ask()
         except TimeoutError:
-            return  # Slurm's controller is away: it will be asked again
+            return  # slurmctld is unreachable; retry on the next poll
         except OSError as error:
             if "contact" not in str(error):
-                raise NotHereError(f"a Slurm that knows {self._node} ({error})") from None
+                raise NotHereError(f"a Slurm cluster that includes {self._node} ({error})") from None
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         said = self._ask()
         if (found := _STATE.search(said)) is None:
-            raise ValueError(f"{COMMAND} names no state of {self._node}")
-        # "IDLE+DRAIN", "DOWN*": a state, flags, and a mark for one that does not answer.
+            raise ValueError(f"{COMMAND} reported no state for {self._node}")
+        # For example "IDLE+DRAIN" or "DOWN*": a state, flags, and a suffix such as * for an unresponsive
+        # node.
         states = {word.rstrip("*~#!%$@^-") for word in found[1].split("+")}
         reason = _REASON.search(said)
         yield SignalSeen(
@@ -66,7 +69,9 @@ class SlurmSource:
         )
 
     def _ask(self) -> str:
-        """One line about the node. Raises TimeoutError, or OSError with what the command said."""
+        """Return scontrol's one-line description of the node. Raises TimeoutError, or OSError with its error
+        message.
+        """
         line = [COMMAND, "--oneliner", "show", "node", self._node]
         try:
             done = subprocess.run(

@@ -1,6 +1,8 @@
-"""A directory into which a site's own checks drop reports: one JSON object a file, taken and removed.
+"""Health source for site-specific checks, which write reports to a spool directory as one JSON object per
+file.
 
-A file becomes visible by a rename (its name then ends in .json); `keepstep health report --dir` does it so.
+Each file is read and then deleted. Writers must rename a complete file to *.json, as `keepstep health report
+--dir` does.
 """
 
 from __future__ import annotations
@@ -21,17 +23,19 @@ from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place
 
 MAX_FILE_BYTES = 64 << 10
-MAX_FILES = 256  # at one poll
+MAX_FILES = 256  # per poll
 
 
 class DroppedReports:
-    """The directory is made when it is missing, for its owner only: who may report is the owner's choice."""
+    """Reads reports from a spool directory. A missing one is created with mode 0700; its owner decides who
+    may report.
+    """
 
     name = "report"
     needs = "a directory that the agent may write to"
     kinds: Mapping[str, str] = {
-        "*": "whatever a site's own check is called",
-        "unreadable": "a file in the directory that is no report; shown only",
+        "*": "any kind that a site-specific check reports",
+        "unreadable": "a file in the directory that is not a valid report; display only",
     }
     interval_s = 1.0
 
@@ -49,7 +53,7 @@ class DroppedReports:
         self._cards = {card.index: card for card in cards()}
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         with os.scandir(self._folder) as entries:
@@ -75,13 +79,13 @@ class DroppedReports:
 
 
 def _taken(path: str) -> Any:
-    """The file's JSON; it is gone afterwards, whatever was in it. Raises ValueError."""
+    """Read a file as JSON and delete it, even if it is invalid. Raises ValueError."""
     try:
-        # Neither a link to somebody else's file nor a pipe that never ends.
+        # Do not follow symlinks to other users' files, or block on a FIFO.
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise ValueError("not a plain file")
+                raise ValueError("not a regular file")
             data = os.read(descriptor, MAX_FILE_BYTES + 1)
         finally:
             os.close(descriptor)

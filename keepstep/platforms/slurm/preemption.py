@@ -1,10 +1,12 @@
-"""Slurm as a lender of machines: an idle one, or a low-priority job is sent back and an agent runs in its place.
+"""Obtains a machine from Slurm, either an idle one or by preempting a low-priority job, and starts an agent
+on it.
 
-It carries out what the core has decided and answers with an event. Slurm's own commands do the work, each with a
-timeout: they hang while its controller is down. The agent's job is queued for its machine *before* the lender's is sent
-back: on a busy cluster a machine that is free for a moment goes to whoever waits. Which job is sent back: one that
-may be requeued and has a machine to itself, of the partition named, of the lowest priority, and of those the last one
-submitted; machines that were tried before come last.
+Executes the core's actions with Slurm's commands and returns the results as events. Every command has a
+timeout, because they hang while slurmctld is down. The agent's job is submitted *before* the victim is
+requeued; otherwise a busy cluster would give the machine to another pending job.
+
+The victim must be requeueable, run in the given partition and be the only job on its machine. Among those,
+machines that were not tried yet come first, then the lowest priority, then the latest submission.
 """
 
 from __future__ import annotations
@@ -20,22 +22,26 @@ from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 
 COMMAND_TIMEOUT_S = 10.0
-FREE_TIMEOUT_S = 60.0  # Slurm may give the job its own grace period
-IDLE_TIMEOUT_S = 10.0  # an idle machine that does not take the agent at once is kept for somebody else
+FREE_TIMEOUT_S = 60.0  # allows for the preempted job's grace period
+IDLE_TIMEOUT_S = 10.0  # an idle machine that does not start the agent promptly is reserved for another job
 LOOK_S = 0.1
 MAX_OUTPUT = 1 << 20
 MOST_LOOKED_AT = 20  # jobs
 
 
 class SlurmError(Exception):
-    """A command failed, or did not answer in time; one line."""
+    """A Slurm command failed or timed out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slurm:
-    """`partition`: whose jobs are sent back. `own_partition`: where the agents run ("": Slurm's default one).
+    """Executes preemption actions on Slurm.
 
-    `job`: the name of the agents' Slurm jobs begins with it. `agent(node)`: the command line of an agent of that name.
+    Attributes:
+        job: Keepstep's job name, used in the names of the agents' Slurm jobs.
+        partition: The partition whose jobs may be preempted.
+        own_partition: The partition in which agents run; "" for Slurm's default.
+        agent: Returns the command line of an agent with the given node name.
     """
 
     job: str
@@ -45,7 +51,7 @@ class Slurm:
     _tried: set[str] = field(default_factory=set, init=False)  # machines
 
     async def carry_out(self, action: FindPreemptible | PreemptMachine | ReturnMachine) -> PreemptionEvent:
-        """One step. Never raises: what goes wrong is part of the answer."""
+        """Execute one action. Never raises; errors are returned in the event's `detail`."""
         match action:
             case FindPreemptible():
                 try:
@@ -67,7 +73,7 @@ class Slurm:
                 return MachinePreempted(number=action.number, agent_job=agent_job, seconds=seconds)
             case ReturnMachine():
                 try:
-                    # By its name: a controller that was restarted may never have heard its number.
+                    # Cancel by name, because a restarted controller may not know the job id.
                     await _run("scancel", "--full", "--me", "--name", self._name(action.number))
                     if action.lent_job:
                         await self._release(action.lent_job)
@@ -79,7 +85,7 @@ class Slurm:
         return f"keepstep-{self.job}-{number}"
 
     async def _find(self) -> tuple[str, str]:
-        """A machine and the job that must leave it; "" for that of an idle one."""
+        """Return the job to preempt and its machine. The job is "" if the machine is idle."""
         if machine := await self._idle():
             return "", machine
         listed = await _run(
@@ -97,23 +103,26 @@ class Slurm:
             if there.split() == [job] and await _may_return(job):
                 return job, machine
         raise SlurmError(
-            f"no machine is idle, and no job of partition {self.partition} that may be requeued has one to itself"
+            f"no machine is idle, and no requeueable job in partition {self.partition} has a machine "
+            "to itself"
         )
 
     async def _idle(self) -> str:
-        """An idle machine of the agents' partition that was not tried before; "": none."""
+        """Return an untried idle machine in the agents' partition, or "" if there is none."""
         listed = await _run("sinfo", "--noheader", "--Node", "--states", "idle", "--format", "%N|%P|%t")
         for line in listed.splitlines():
             machine, partition, state = (*line.strip().split("|"), "", "")[:3]
             ours = partition.rstrip("*") == self.own_partition or (
                 not self.own_partition and partition.endswith("*")
             )
-            if ours and state == "idle" and machine not in self._tried:  # "idle~" is asleep, "idle*" silent
+            if (
+                ours and state == "idle" and machine not in self._tried
+            ):  # "idle~" is powered down, "idle*" unresponsive
                 return machine
         return ""
 
     async def _queue_agent(self, action: PreemptMachine) -> str:
-        """The agent, as a job of its own that waits for that machine and wants all of it."""
+        """Submit the agent as an exclusive job on the chosen machine, and return its job id."""
         partition = ("--partition", self.own_partition) if self.own_partition else ()
         command = shlex.join(self.agent(action.node))
         return await _run(
@@ -131,25 +140,25 @@ class Slurm:
                 raise SlurmError(f"the agent's job {agent_job} did not start within {limit_s:g} s: {state}")
             await asyncio.sleep(LOOK_S)
         if not state.startswith("RUNNING"):
-            raise SlurmError(f"the agent's job {agent_job} has ended already")
+            raise SlurmError(f"the agent's job {agent_job} has already ended")
 
     async def _release(self, job: str) -> None:
-        """What is not held, because it was never sent back or somebody was faster, needs no release."""
+        """Release a held job. It is not an error if the job was never held or is already released."""
         try:
             await _run("scontrol", "release", job)
         except SlurmError:
-            if "Priority=0" in await _shown(job):  # what a held job has
+            if "Priority=0" in await _shown(job):  # held jobs have priority 0
                 raise
 
 
 async def _may_return(job: str) -> bool:
-    """Whether Slurm would queue it again: a batch job that was not submitted with --no-requeue."""
+    """Return whether the job can be requeued: a batch job submitted without --no-requeue."""
     told = await _shown(job)
     return "Requeue=1" in told and "BatchFlag=1" in told
 
 
 async def _shown(job: str) -> list[str]:
-    """What Slurm knows of a job, as words like Requeue=1; none when it knows it no more."""
+    """Return the job's attributes, such as "Requeue=1", or an empty list if Slurm no longer knows the job."""
     try:
         return (await _run("scontrol", "--oneliner", "show", "job", job)).split()
     except SlurmError as error:
@@ -159,7 +168,7 @@ async def _shown(job: str) -> list[str]:
 
 
 async def _run(*command: str) -> str:
-    """What a command printed. Raises SlurmError."""
+    """Run a command and return its output. Raises SlurmError."""
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
@@ -168,7 +177,7 @@ async def _run(*command: str) -> str:
             stderr=asyncio.subprocess.PIPE,
         )
     except OSError as error:
-        raise SlurmError(f"{command[0]} cannot be run: {error.strerror}") from None
+        raise SlurmError(f"cannot run {command[0]}: {error.strerror}") from None
     try:
         out, err = await asyncio.wait_for(process.communicate(), COMMAND_TIMEOUT_S)
     except TimeoutError:

@@ -1,4 +1,4 @@
-"""A real controller whose machine answers as a test has written it, and a hand that plays its agents."""
+"""Test harness: a real controller with a scripted state machine, and fake agents."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DEADLINE_S = 20
 
 
 class ScriptedMachine:
-    """Answers an event by its type; remembers what it was told."""
+    """Returns scripted actions by event type, and records the events."""
 
     def __init__(
         self, answers: dict[type, Sequence[act.Action] | Callable[[Any], Sequence[act.Action]]]
@@ -54,7 +54,7 @@ class ScriptedMachine:
 
 
 class Job:
-    """A controller that is running, with what a test looks at."""
+    """A running controller with its ledger, server and log."""
 
     def __init__(self, folder: Path, machine: ScriptedMachine, **options: Any) -> None:
         self.machine = machine
@@ -119,7 +119,7 @@ def play(
     story: Callable[[Job, asyncio.Task[int]], Awaitable[None]],
     **options: Any,
 ) -> tuple[Job, int]:
-    """Run a controller and a story beside it; returns when the controller has ended."""
+    """Run a controller concurrently with a scenario, and return when the controller exits."""
 
     async def main() -> tuple[Job, int]:
         job = Job(folder, machine, **options)

@@ -1,4 +1,4 @@
-"""The controller's promises: entries are durable before what follows is done, and it ends in order."""
+"""The controller persists entries before it acts, keeps deadlines and handles its own failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.unit.controller.scripted import (
 )
 
 
-def test_an_entry_is_on_the_disk_before_the_actions_behind_it_are_done(tmp_path: Path) -> None:
+def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
     on_disk_when_said: list[int] = []
     machine = ScriptedMachine(
         {
@@ -62,10 +62,10 @@ def progress(step: int) -> evt.NodeProgressed:
     return evt.NodeProgressed(node="n", generation=0, published=step, steps={1: step})
 
 
-def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_path: Path) -> None:
+def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
-            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Log(text="went on")),
+            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Log(text="continued")),
             evt.PersistFailed: lambda event: [act.Log(text=event.reason, level="error")],
             evt.StopRequested: (act.Persist(kind="end", body={}), *END),
         }
@@ -79,7 +79,7 @@ def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_pa
             )
             for step in range(3):
                 await socket.send(encode(progress(step)))
-            await until(lambda: sum(text == "went on" for text, _ in job.said) == 3)
+            await until(lambda: sum(text == "continued" for text, _ in job.said) == 3)
             status, body = await job.request("GET", "/api/incidents/7")
             assert status == 200 and body["number"] == 7
             blocker.execute("DROP TRIGGER full")
@@ -99,7 +99,7 @@ def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_pa
     assert "3 entries before this one could not be written" in entries[0].body
 
 
-def test_deadlines_of_the_machine_are_kept_without_any_event(tmp_path: Path) -> None:
+def test_deadline_fires_without_other_events(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.Ticked: END})
     machine.deadline_s = time.monotonic() + 0.2
 
@@ -113,10 +113,10 @@ def test_deadlines_of_the_machine_are_kept_without_any_event(tmp_path: Path) -> 
 
 
 def break_down(event: Any) -> Sequence[act.Action]:
-    raise InvariantError("the story")
+    raise InvariantError("injected failure")
 
 
-def test_a_broken_machine_ends_the_job_and_stops_the_agents_at_once(tmp_path: Path) -> None:
+def test_state_machine_crash_ends_the_job_with_a_hard_stop(tmp_path: Path) -> None:
     told: list[tuple[str, Any]] = []
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -130,7 +130,7 @@ def test_a_broken_machine_ends_the_job_and_stops_the_agents_at_once(tmp_path: Pa
     assert told == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
 
 
-def test_whoever_comes_back_to_a_broken_controller_is_told_to_try_again_and_not_that_the_job_has_ended(
+def test_crashed_controller_tells_reconnecting_agents_to_retry(
     tmp_path: Path,
 ) -> None:
     told: list[tuple[str, Any]] = []
@@ -140,10 +140,10 @@ def test_whoever_comes_back_to_a_broken_controller_is_told_to_try_again_and_not_
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             assert await running == BROKEN.exit_code
-        with pytest.raises(ConnectionClosedError) as refused:  # the listener is still there
+        with pytest.raises(ConnectionClosedError) as refused:  # the listener is still open
             async with agent(job):
                 pass
         assert refused.value.rcvd is not None and refused.value.rcvd.code == 1013
 
     job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story, outlived=True)
-    assert "the nodes go on alone" in job.said[-1][0] and not told, "it has not ended"
+    assert "the nodes continue without a controller" in job.said[-1][0] and not told, "the job has not ended"

@@ -1,4 +1,4 @@
-"""The controller's side of its deputies: a decision waits until most hold it, and a superseded controller ends."""
+"""Ledger replication: decisions wait for a majority, and a superseded controller exits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from keepstep.wire.messages import AgentHello, Answer
 
 
 class Node:
-    """The connection to one of them."""
+    """A fake link to one node."""
 
     heartbeat_s = 0.25
 
@@ -40,7 +40,7 @@ class Node:
 
 
 class Job:
-    """Nodes a, b and c with a rank each, and a controller that writes into a real ledger."""
+    """Nodes a, b and c with one rank each, and a replicator with a real ledger."""
 
     def __init__(self, folder: Path) -> None:
         self.ledger = Ledger(folder / "ledger.sqlite")
@@ -83,10 +83,10 @@ class Job:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """With two deputies."""
+        """Run the replicator, and enter the block once it has two followers."""
         running = asyncio.create_task(self.deputies.run())
         try:
-            while "goes on with the job" not in "".join(self.said):
+            while "will take over the job" not in "".join(self.said):
                 await asyncio.sleep(0.01)
             yield
         finally:
@@ -105,7 +105,7 @@ def run(work: Any) -> None:
     asyncio.run(asyncio.wait_for(work, 20))
 
 
-def test_an_entry_is_settled_when_one_of_two_deputies_holds_it_as_well(job: Job) -> None:
+def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             assert job.deputies.council.seats == (FIRST_SEAT, "a", "b")
@@ -117,9 +117,7 @@ def test_an_entry_is_settled_when_one_of_two_deputies_holds_it_as_well(job: Job)
     run(work())
 
 
-def test_without_any_deputy_nothing_is_decided_until_one_is_back(
-    job: Job, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SAY_AFTER_S", 0.05)
 
     async def work() -> None:
@@ -128,7 +126,7 @@ def test_without_any_deputy_nothing_is_decided_until_one_is_back(
             job.write("note", {"n": 1})
             settling = asyncio.create_task(job.deputies.settle())
             done, _ = await asyncio.wait({settling}, timeout=0.3)
-            assert not done and job.said[-1] == "nothing can be decided until a or b answers again"
+            assert not done and job.said[-1] == "cannot commit decisions until a or b responds"
             job.away = {"a", "c"}
             job.deputies.met(
                 AgentHello(version=0, token="", node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
@@ -139,7 +137,7 @@ def test_without_any_deputy_nothing_is_decided_until_one_is_back(
     run(work())
 
 
-def test_the_first_deputy_is_lost_before_the_second_has_its_seat(job: Job) -> None:
+def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) -> None:
     async def work() -> None:
         running = asyncio.create_task(job.deputies.run())
         while not job.deputies.council.deputies:
@@ -155,7 +153,7 @@ def test_the_first_deputy_is_lost_before_the_second_has_its_seat(job: Job) -> No
     run(work())
 
 
-def test_a_silent_node_is_sent_nothing_that_would_stand_before_the_news(job: Job) -> None:
+def test_nothing_is_replicated_to_a_node_with_missed_heartbeats(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.silent = {"a"}
@@ -167,7 +165,7 @@ def test_a_silent_node_is_sent_nothing_that_would_stand_before_the_news(job: Job
     run(work())
 
 
-def test_a_deputy_that_is_lost_has_a_successor_and_two_lost_ones_are_said(job: Job) -> None:
+def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.away = {"a"}
@@ -177,13 +175,13 @@ def test_a_deputy_that_is_lost_has_a_successor_and_two_lost_ones_are_said(job: J
             while job.deputies.council.deputies:
                 await asyncio.sleep(0.01)
             await job.deputies.settle()
-            while "no other node can go on" not in job.said[-1]:
+            while "no other node can take over" not in job.said[-1]:
                 await asyncio.sleep(0.01)
 
     run(work())
 
 
-def test_a_deputy_with_a_full_disk_has_a_successor_and_two_such_ones_are_said(
+def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "FULL_S", 0.5)
@@ -197,16 +195,16 @@ def test_a_deputy_with_a_full_disk_has_a_successor_and_two_such_ones_are_said(
                 await asyncio.sleep(0.01)
             job.full = {"a", "b", "c"}
             job.write("note", {"n": 2})
-            while "no other node can go on" not in job.said[-1]:
+            while "no other node can take over" not in job.said[-1]:
                 await asyncio.sleep(0.01)
             job.full = set()
-            while "goes on with the job" not in job.said[-1]:
+            while "will take over the job" not in job.said[-1]:
                 await asyncio.sleep(0.01)
 
     run(work())
 
 
-def test_a_controller_whose_deputies_follow_another_one_ends(job: Job) -> None:
+def test_controller_is_superseded_by_a_higher_term(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             for node in job.nodes.values():
@@ -218,7 +216,7 @@ def test_a_controller_whose_deputies_follow_another_one_ends(job: Job) -> None:
     run(work())
 
 
-def test_the_end_of_the_job_waits_for_nobody(job: Job) -> None:
+def test_ending_job_does_not_wait_for_commits(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.away = {"a", "b", "c"}
@@ -229,11 +227,11 @@ def test_the_end_of_the_job_waits_for_nobody(job: Job) -> None:
     run(work())
 
 
-def test_an_agent_on_the_controllers_own_machine_is_no_deputy(job: Job) -> None:
+def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
     hello = AgentHello(version=0, token="", node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
     job.deputies.met(hello, {"server": ("fe80::1", 1)})
     assert "here" not in job.deputies._nodes
 
 
-def test_names_are_listed_as_people_do() -> None:
+def test_one_of_joins_names_with_or() -> None:
     assert [one_of("abc"), one_of("ab"), one_of("a")] == ["a, b or c", "a or b", "a"]

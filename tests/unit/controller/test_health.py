@@ -1,4 +1,4 @@
-"""The newest readings of every node: replaced, bounded, only what counts is judged, and each has the policy's word."""
+"""The controller's health readings: replacement, limits, policy evaluation and display."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def desk(policy: Policy | None = None, verdicts: Any = (), put: Any = None, **sl
     return HealthDesk(policy or Policy(), lambda: picture, put or (lambda signal: None))
 
 
-def test_a_newer_reading_replaces_its_older_one_and_the_loud_come_first() -> None:
+def test_newer_reading_replaces_older_and_severe_ones_sort_first() -> None:
     book = desk(n1=2, n2=1)
     assert book.note("n1", [signal(), signal(value=0.6)]) == []
     assert book.note("n1", [HOT]) == [HOT]
@@ -55,22 +55,22 @@ def test_a_newer_reading_replaces_its_older_one_and_the_loud_come_first() -> Non
     assert list(nodes["n1"]["slots"]) == ["0", "1"] and nodes["n2"]["readings"] == []
 
 
-def test_nothing_follows_from_a_strangers_device_nor_from_a_slot_that_is_not_there() -> None:
+def test_other_jobs_device_is_ignored_and_unknown_slot_is_rejected() -> None:
     book = desk(n1=2)
     assert book.note("n1", [dataclasses.replace(HOT, slot=None, whose=OTHERS)]) == []
     assert book.report()["nodes"]["n1"]["readings"][0]["verdict"] == "not this job's"
-    with pytest.raises(WireError, match="n1 has no slot 2: there are 2, the first is 0"):
+    with pytest.raises(WireError, match="n1 has no slot 2: it has 2 slots, numbered from 0"):
         book.post(dataclasses.replace(HOT, slot=2))
 
 
-def test_what_a_rule_speaks_of_is_judged_but_never_the_state_of_a_source() -> None:
+def test_readings_matching_a_rule_are_evaluated_but_source_status_is_not() -> None:
     coded = signal(source="kernel", kind="xid", code=13)
     assert desk().note("n1", [signal(), coded, signal(kind="source", severity="warn")]) == [coded]
     mine = Rule(name="mine", action=Act.ALERT, kind="memory_used", above=0.4)
     assert desk(Policy(rules=(mine, *DEFAULT_RULES))).note("n1", [signal()]) == [signal()]
 
 
-def test_a_reading_that_is_fine_again_is_judged_once_so_that_what_was_counted_ends() -> None:
+def test_first_healthy_reading_resets_the_policy_window() -> None:
     fine = dataclasses.replace(HOT, severity="info", value=60.0)
     counted: list[SignalSeen] = []
     book = desk()
@@ -84,7 +84,7 @@ def test_a_reading_that_is_fine_again_is_judged_once_so_that_what_was_counted_en
     ] * 3
 
 
-def test_a_posted_signal_is_shown_and_given_to_the_machine_when_it_counts() -> None:
+def test_posted_signal_is_shown_and_forwarded_if_relevant() -> None:
     given: list[SignalSeen] = []
     book = desk(put=given.append, n1=2)
     book.post(signal(source="report", kind="nhc"))
@@ -104,14 +104,14 @@ def test_readings_are_bounded_per_node() -> None:
 @pytest.mark.parametrize(
     "changes", [{"node": "n2"}, {"severity": "loud"}, {"slot": -1}, {"detail": "x" * 1000}, {"age_s": 1e400}]
 )
-def test_a_signal_that_this_node_may_not_send_is_refused_and_nothing_is_kept(changes: Any) -> None:
+def test_invalid_signal_rejects_the_whole_batch(changes: Any) -> None:
     book = desk()
     with pytest.raises(WireError):
         book.note("n1", [signal(), signal(**changes)])
     assert book.report()["nodes"] == {}
 
 
-def test_ranks_are_compared_across_nodes_and_each_slot_shows_its_rank() -> None:
+def test_stragglers_are_compared_across_nodes_and_shown_by_rank() -> None:
     book = desk(n1=2, n2=1)
     for steps in (100, 200):
         assert book.hear("n2", HealthSeen(node="n2", timed=(timed(2, 0, 0.1, steps),))) == []
@@ -131,12 +131,12 @@ def timed(rank: int, slot: int, compute_s: float, steps: int) -> ComputeTimed:
     return ComputeTimed(rank=rank, slot=slot, steps=steps, window=100, compute_s=compute_s, scatter_s=0.001)
 
 
-def test_readings_travel_as_one_message() -> None:
+def test_health_message_round_trips() -> None:
     seen = HealthSeen(node="n1", signals=(signal(), signal(code=79, slot=3)), timed=(timed(0, 1, 0.1, 20),))
     assert decode(encode(seen)) == seen
 
 
-def test_people_see_what_was_decided_and_what_would_be_done_about_each_loud_reading() -> None:
+def test_health_table_shows_decisions_and_pending_actions() -> None:
     decision = {"node": "n1", "slot": 1, "ranks": [3], "action": "migrate", "rule": "temperature"}
     book = desk(verdicts=[{**decision, "refused": "", "dry_run": True}], n1=2)
     book.note("n1", [HOT, signal(source="kernel", kind="xid", code=13, value=None, slot=0, severity="warn")])

@@ -1,4 +1,4 @@
-"""Which runs may be taken up by another controller, and which are refused in one line."""
+"""Which runs another controller can resume, and the errors for those it cannot."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CONFIG = JobConfig(world_size=2, job="j-1")
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDirectory:
-    """A run of two ranks whose controller was killed when both had started."""
+    """Create a run with two ranks whose controller was killed after both had started."""
     run_dir = RunDirectory(tmp_path / "run")
     run_dir.make()
     run_dir.publish_address("http://127.0.0.1:7", "j-1", "secret")
@@ -42,13 +42,13 @@ def run(tmp_path: Path) -> RunDirectory:
     return run_dir
 
 
-def test_the_next_controller_knows_map_token_address_and_job(run: RunDirectory) -> None:
+def test_resume_restores_ranks_token_address_and_spec(run: RunDirectory) -> None:
     described = dataclasses.replace(
         SPEC, job="another-name-by-default", working_dir="/elsewhere", spares=3, env={}
     )
     taken = resume.take_up(run, described)
     assert (taken.host, taken.port, taken.token) == ("127.0.0.1", 7, "secret")
-    assert taken.spec == dataclasses.replace(SPEC, spares=3), "what may be given anew is, the rest stays"
+    assert taken.spec == dataclasses.replace(SPEC, spares=3), "only the adjustable settings change"
     machine = taken.machine(dataclasses.replace(CONFIG, spares=3))
     machine.step(Ticked(), 1.0)
     assert [row["worker"] for row in machine.snapshot()["ranks"]] == [0, 1]
@@ -60,25 +60,25 @@ def test_the_next_controller_knows_map_token_address_and_job(run: RunDirectory) 
 @pytest.mark.parametrize(
     ("changed", "reason"),
     [
-        ({"script": "other.py"}, "there script is 'train.py', not 'other.py'"),
-        ({"args": ()}, r"there args is \('--lr', '1'\), not \(\)"),
-        ({"world_size": 4}, "there world_size is 2, not 4"),
+        ({"script": "other.py"}, "its script is 'train.py', not 'other.py'"),
+        ({"args": ()}, r"its args is \('--lr', '1'\), not \(\)"),
+        ({"world_size": 4}, "its world_size is 2, not 4"),
     ],
 )
-def test_another_job_is_told_so(run: RunDirectory, changed: dict[str, object], reason: str) -> None:
+def test_different_job_is_rejected(run: RunDirectory, changed: dict[str, object], reason: str) -> None:
     with pytest.raises(UsageError, match=reason):
         resume.take_up(run, dataclasses.replace(SPEC, **changed))  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match="there job is 'j-1', not 'j-2'"):
+    with pytest.raises(UsageError, match="its job is 'j-1', not 'j-2'"):
         resume.take_up(run, SPEC, job="j-2")
-    resume.take_up(run, SPEC, job="j-1").ledger.close()  # and no lock was left behind
+    resume.take_up(run, SPEC, job="j-1").ledger.close()  # the failed attempts released the lock
 
 
-def test_what_has_ended_is_not_taken_up(run: RunDirectory) -> None:
+def test_ended_job_is_not_resumed(run: RunDirectory) -> None:
     with Ledger(run.ledger) as ledger:
         ledger.append("end", {"exit_code": 3, "reason": "over"})
-        ledger.append("note", {"text": "evidence that came late"})
+        ledger.append("note", {"text": "late diagnostics"})
         assert resume.is_over(ledger)
-    with pytest.raises(UsageError, match=r"it has ended \(exit code 3\): choose another --log-dir"):
+    with pytest.raises(UsageError, match=r"that has ended \(exit code 3\): choose another --log-dir"):
         resume.take_up(run, SPEC)
 
 
@@ -89,23 +89,25 @@ def test_two_controllers_never_write_one_ledger(run: RunDirectory) -> None:
     first.ledger.close()
 
 
-def test_a_ledger_that_was_altered_is_no_ground_to_stand_on(run: RunDirectory) -> None:
+def test_altered_ledger_is_not_resumed(run: RunDirectory) -> None:
     with sqlite3.connect(run.ledger) as db:
         db.execute("DROP TRIGGER entries_are_never_changed")
         db.execute("UPDATE entries SET body = '{}' WHERE sequence = 2")
-    with pytest.raises(UsageError, match="is damaged, so nobody goes on from it: entry 2"):
+    with pytest.raises(UsageError, match="is damaged and cannot be resumed: entry 2"):
         resume.take_up(run, SPEC)
 
 
-def test_without_its_token_or_its_description_a_run_cannot_go_on(run: RunDirectory) -> None:
+def test_resume_requires_the_token_and_the_job_file(run: RunDirectory) -> None:
     run.token_file.unlink()
-    with pytest.raises(UsageError, match=r"the token of the run in .* is gone .*: give it with --token-file"):
+    with pytest.raises(
+        UsageError, match=r"cannot read the token of the run in .*: pass it with --token-file"
+    ):
         resume.take_up(run, SPEC)
     resume.take_up(run, SPEC, token="given").ledger.close()
     run.job_file.write_text("{}")
-    with pytest.raises(UsageError, match=r"already holds a run that cannot be taken up \(job.json"):
+    with pytest.raises(UsageError, match=r"already holds a run that cannot be resumed \(job.json"):
         resume.take_up(run, SPEC, token="given")
 
 
-def test_the_description_is_its_owners_alone(run: RunDirectory) -> None:
+def test_job_file_is_private(run: RunDirectory) -> None:
     assert run.job_file.stat().st_mode & 0o777 == 0o600

@@ -1,4 +1,4 @@
-"""The end of a job is told to whoever hears it; nobody waits long for a node that cannot."""
+"""When a job ends, all reachable agents are told to stop, and unreachable ones cause only a short delay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keepstep.wire.messages import Stop
 from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, heard, play, until
 
 
-def test_an_agent_that_says_nothing_any_more_is_not_waited_for(tmp_path: Path) -> None:
+def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -26,7 +26,7 @@ def test_an_agent_that_says_nothing_any_more_is_not_waited_for(tmp_path: Path) -
             job.controller.request_stop("SIGTERM")
             assert isinstance(await heard(socket), Stop)
             began_s = time.monotonic()
-            for _ in range(4):  # it is busy ending its workers, and says so
+            for _ in range(4):  # still sending heartbeats while it stops its workers
                 await asyncio.sleep(0.5)
                 await socket.send(HEARTBEAT)
             assert not running.done()
@@ -36,8 +36,8 @@ def test_an_agent_that_says_nothing_any_more_is_not_waited_for(tmp_path: Path) -
     play(tmp_path, machine, story)
 
 
-def test_an_agent_that_is_dropped_may_join_again(tmp_path: Path) -> None:
-    dropped = (act.DropAgent(node=HELLO.node, reason="it was given up"),)
+def test_dropped_agent_can_rejoin(tmp_path: Path) -> None:
+    dropped = (act.DropAgent(node=HELLO.node, reason="declared lost"),)
     machine = ScriptedMachine({evt.NodeProgressed: dropped, evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -51,8 +51,8 @@ def test_an_agent_that_is_dropped_may_join_again(tmp_path: Path) -> None:
     play(tmp_path, machine, story)
 
 
-def test_an_agent_that_is_at_the_door_when_the_job_ends_is_told_so(tmp_path: Path) -> None:
-    """Ctrl-C right after the start: it waited for half a minute, for an agent whom nobody had told."""
+def test_agent_being_admitted_when_the_job_ends_is_rejected(tmp_path: Path) -> None:
+    """Regression: after an early Ctrl-C, the controller waited 30 s for an agent that was never told to stop."""
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -70,7 +70,7 @@ def test_an_agent_that_is_at_the_door_when_the_job_ends_is_told_so(tmp_path: Pat
     play(tmp_path, machine, story)
 
 
-def test_an_agent_that_is_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) -> None:
+def test_agent_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.AgentJoined: END})  # before it has read its welcome
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -80,9 +80,10 @@ def test_an_agent_that_is_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_p
     play(tmp_path, machine, story)
 
 
-def test_a_node_that_comes_back_after_the_end_is_told_of_it(tmp_path: Path) -> None:
-    """The ranks' nodes were back first, and a restarted controller ended the job with them: a node of spares waited for
-    ten minutes, and ended as if the job had been given up."""
+def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> None:
+    """Regression: a resumed controller ended the job before a node of spares reconnected, and that node
+    failed ten minutes later as if the job had been abandoned.
+    """
     machine = ScriptedMachine({evt.StopRequested: END})
     machine.nodes_away = frozenset({HELLO.node, "gone for good"})
 

@@ -1,7 +1,4 @@
-"""When a busy loop waits for more to read, and that nobody else's loop does.
-
-What has survived one full search for garbage is not searched again, until a long while later.
-"""
+"""Event loop tuning (sleep only when busy) and garbage collector tuning (freeze survivors)."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ from keepstep.controller.tuning import PAUSE_S, GatheringSelector
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """A clock that only sleeping moves, and the test. `slept`: how long, each time."""
+    """Install a fake clock that only `sleep` and the test advance. `slept` records each duration."""
     state = SimpleNamespace(now_s=0.0, slept=[])
 
     def sleep(duration_s: float) -> None:
@@ -35,7 +32,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.fixture
 def selector(clock: SimpleNamespace) -> Iterator[GatheringSelector]:
-    """It watches one socket that always has something to say."""
+    """Yield a selector with one socket that is always readable."""
     ours, theirs = socket.socketpair()
     with ours, theirs, GatheringSelector() as selector:
         selector.register(ours, selectors.EVENT_READ)
@@ -44,35 +41,33 @@ def selector(clock: SimpleNamespace) -> Iterator[GatheringSelector]:
 
 
 def speak(selector: GatheringSelector, clock: SimpleNamespace, times: int) -> None:
-    """So many messages within a second."""
+    """Simulate this many messages within one second."""
     for _ in range(times):
         clock.now_s += 1 / times
         assert selector.select(0)
 
 
-def test_a_busy_loop_lets_messages_gather(selector: GatheringSelector, clock: SimpleNamespace) -> None:
+def test_busy_loop_sleeps_before_polling(selector: GatheringSelector, clock: SimpleNamespace) -> None:
     speak(selector, clock, 2000)
-    assert clock.slept == []  # there was something to do all the time
+    assert clock.slept == []  # polls with a zero timeout never sleep
     assert selector.select(None)
     assert clock.slept == [PAUSE_S]
 
 
-def test_a_timer_is_not_missed(selector: GatheringSelector, clock: SimpleNamespace) -> None:
+def test_sleep_does_not_exceed_the_timeout(selector: GatheringSelector, clock: SimpleNamespace) -> None:
     speak(selector, clock, 2000)
     selector.select(PAUSE_S / 4)
     assert clock.slept == [PAUSE_S / 4]
 
 
-def test_a_loop_that_is_seldom_spoken_to_wakes_at_once(
-    selector: GatheringSelector, clock: SimpleNamespace
-) -> None:
+def test_quiet_loop_does_not_sleep(selector: GatheringSelector, clock: SimpleNamespace) -> None:
     speak(selector, clock, 2000)
     speak(selector, clock, 500)
     assert selector.select(None)
     assert clock.slept == []
 
 
-def test_nothing_to_read_is_waited_for_as_long_as_was_said(clock: SimpleNamespace) -> None:
+def test_idle_select_waits_for_the_full_timeout(clock: SimpleNamespace) -> None:
     with GatheringSelector() as selector:
         before_s = time.monotonic()
         assert selector.select(0.05) == []
@@ -80,7 +75,7 @@ def test_nothing_to_read_is_waited_for_as_long_as_was_said(clock: SimpleNamespac
 
 
 class Known:
-    """Something that refers to itself, as links and tasks do."""
+    """An object in a reference cycle, like links and tasks."""
 
     def __init__(self) -> None:
         self.me = self
@@ -90,16 +85,16 @@ def searched(thing: object) -> bool:
     return any(one is thing for one in gc.get_objects())
 
 
-def test_a_full_search_looks_at_what_lives_only_once():
+def test_full_collection_freezes_survivors():
     with tuning.short_pauses():
         known = Known()
         gc.collect()
         assert not searched(known)
-        assert searched(Known())  # what is new still is
+        assert searched(Known())  # new objects are still tracked
     assert searched(known)
 
 
-def test_what_has_ended_meanwhile_is_found_at_the_next_whole_search(monkeypatch):
+def test_frozen_garbage_is_collected_after_the_unfreeze_interval(monkeypatch):
     monkeypatch.setattr(tuning, "LOOK_AGAIN_S", 0.0)
     with tuning.short_pauses():
         known = Known()

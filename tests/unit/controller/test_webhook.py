@@ -7,6 +7,7 @@ import hashlib
 import hmac
 import json
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
@@ -26,7 +27,8 @@ SECRET = "a secret of the receiver"
 
 
 class Receiver:
-    """`answers`: what each request gets, in order, the last one for ever: a status, or "hang"."""
+    """An HTTP server. `answers` lists the responses in order, each a status or "hang"; the last one repeats.
+    """
 
     def __init__(self, context: ssl.SSLContext | None = None) -> None:
         self.answers: list[int | str] = [204]
@@ -52,7 +54,8 @@ class Receiver:
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         if context is not None:
-            # The handshake is the handler's, in its own thread: a client that breaks it off would stop all others.
+            # Do the handshake in the handler's thread, so that a client that aborts it does not block the
+            # others.
             self._server.socket = context.wrap_socket(
                 self._server.socket, server_side=True, do_handshake_on_connect=False
             )
@@ -74,12 +77,20 @@ def receiver() -> Iterator[Receiver]:
     one.close()
 
 
+@pytest.fixture
+def closed_url() -> Iterator[str]:
+    """Yield a URL whose port is bound but not listening."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{closed.getsockname()[1]}/hook"
+
+
 def incident(number: int = 1, **more: Any) -> dict[str, Any]:
     return {"number": number, "cause": "death", "reason": "rank 1 died", "evidence": {"1": "secret"}, **more}
 
 
 class Story:
-    """One webhook in a loop of its own, and what it said. A busy machine may take seconds for a request."""
+    """A webhook and its log messages. The request timeout is generous for loaded machines."""
 
     def __init__(self, url: str, secret: str | None = SECRET, **limits: float) -> None:
         self.said: list[str] = []
@@ -92,7 +103,7 @@ class Story:
                 await asyncio.sleep(0.01)
 
 
-def test_begin_and_end_of_an_incident_arrive_signed(receiver: Receiver) -> None:
+def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     async def run() -> None:
         story = Story(receiver.url)
         book = IncidentBook()
@@ -111,7 +122,7 @@ def test_begin_and_end_of_an_incident_arrive_signed(receiver: Receiver) -> None:
     assert [body["event"] for body in bodies] == ["incident.opened", "incident.closed"]
     assert bodies[1]["incident"]["state"] == "closed" and bodies[1]["incident"]["resolution"] == "rebuilt"
     assert all(body["job"] == "job-1" and "evidence" not in body["incident"] for body in bodies)
-    for _, headers, body in receiver.seen:  # as docs/metrics.md tells a receiver to check it
+    for _, headers, body in receiver.seen:  # verify as docs/metrics.md describes
         signed = headers["Keepstep-Timestamp"].encode() + b"." + body
         expected = hmac.new(SECRET.encode(), signed, hashlib.sha256).hexdigest()
         assert headers["Keepstep-Signature"] == f"sha256={expected}"
@@ -120,8 +131,8 @@ def test_begin_and_end_of_an_incident_arrive_signed(receiver: Receiver) -> None:
     assert len({headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen}) == 2
 
 
-def test_long_texts_and_lists_are_cut(receiver: Receiver) -> None:
-    """As docs/metrics.md says: at 2,000 characters, and at 100 entries."""
+def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
+    """The limits are those in docs/metrics.md: 2,000 characters and 100 entries."""
     victims = [{"rank": rank, "reason": "y" * 10_000} for rank in range(2000)]
 
     async def run() -> None:
@@ -140,7 +151,7 @@ def test_long_texts_and_lists_are_cut(receiver: Receiver) -> None:
     assert len(body) < 210_000
 
 
-def test_a_receiver_that_fails_and_hangs_is_tried_again_and_said_once(receiver: Receiver) -> None:
+def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> None:
     receiver.answers = [500, "hang", 503, 200]
 
     async def run() -> None:
@@ -148,19 +159,19 @@ def test_a_receiver_that_fails_and_hangs_is_tried_again_and_said_once(receiver: 
         story.hook.start()
         story.hook.tell("incident.opened", incident(1))
         story.hook.tell("incident.closed", incident(1))
-        assert not receiver.seen, "the decision does not wait for the receiver"
+        assert not receiver.seen, "queuing does not wait for the receiver"
         await story.until(lambda: story.hook.counts["delivered"] == 2)
         await story.hook.close()
-        # On a busy machine an answer may come too late as well.
+        # On a loaded machine, other requests may time out too.
         assert story.hook.counts["retried"] >= 3
-        assert "cannot be told" in story.said[0] and "takes messages again" in story.said[1]
+        assert "delivery failed" in story.said[0] and "succeeding again" in story.said[1]
 
     asyncio.run(run())
     numbers = [headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen]
-    assert len(set(numbers[:4])) == 1, "a repetition is recognised by its number"
+    assert len(set(numbers[:4])) == 1, "retries keep the delivery id"
 
 
-def test_redirects_are_not_followed_and_an_old_message_is_given_up(receiver: Receiver) -> None:
+def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: Receiver) -> None:
     receiver.answers = [302]
 
     async def run() -> None:
@@ -169,31 +180,31 @@ def test_redirects_are_not_followed_and_an_old_message_is_given_up(receiver: Rec
         story.hook.tell("incident.opened", incident())
         await story.until(lambda: story.hook.counts["dropped"] == 1)
         await story.hook.close()
-        assert "it answered 302" in story.said[0] and "given up" in story.said[1]
+        assert "HTTP status 302" in story.said[0] and "dropped a webhook message" in story.said[1]
 
     asyncio.run(run())
     assert {path for path, _, _ in receiver.seen} == {"/hook"}
     assert all("Keepstep-Signature" not in headers for _, headers, _ in receiver.seen)
 
 
-def test_a_receiver_that_is_not_there_costs_a_bounded_queue_and_a_bounded_farewell() -> None:
+def test_queue_and_close_are_bounded_when_the_receiver_is_down(closed_url: str) -> None:
     async def run() -> None:
-        story = Story("http://127.0.0.1:9/nobody", first_pause_s=60.0)
+        story = Story(closed_url, first_pause_s=60.0)
         story.hook.start()
         for number in range(MAX_WAITING + 50):
             story.hook.tell("incident.opened", incident(number, reason="x" * 10_000))
         assert story.hook.numbers()["waiting"] == MAX_WAITING
-        # That messages are given up, and that nobody is there.
+        # One line for the dropped messages and one for the failed delivery.
         await story.until(lambda: len(story.said) == 2)
-        async with asyncio.timeout(20):  # its next try is due after 30 s at least
+        async with asyncio.timeout(20):  # the next retry is at least 30 s away
             await story.hook.close(timeout_s=0.2)
         assert story.hook.numbers()["waiting"] == 0 and story.hook.counts["dropped"] == MAX_WAITING + 50
-        assert len(story.said) == 2, "each failure is said once"
+        assert len(story.said) == 2, "each failure is logged once"
 
     asyncio.run(run())
 
 
-def test_the_jobs_end_arrives_though_the_receiver_has_just_failed(receiver: Receiver) -> None:
+def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
     receiver.answers = [503, 204]
 
     async def run() -> None:
@@ -204,7 +215,7 @@ def test_the_jobs_end_arrives_though_the_receiver_has_just_failed(receiver: Rece
         book.add("incident", incident(), 1.0)
         await story.until(lambda: story.hook.counts["retried"] == 1)
         book.add("end", {"exit_code": 137, "reason": "rank 1 died", "steps": 12, "by": ""}, 2.0)
-        await story.hook.close(timeout_s=15.0)  # the next try would have been due after 30 s at least
+        await story.hook.close(timeout_s=15.0)  # the next retry is at least 30 s away
         assert story.hook.numbers() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
 
     asyncio.run(run())
@@ -214,7 +225,7 @@ def test_the_jobs_end_arrives_though_the_receiver_has_just_failed(receiver: Rece
 
 
 @needs("openssl", shutil.which("openssl"), "needs openssl to make a certificate")
-def test_https_without_a_trusted_certificate_gets_nothing(tmp_path: Path) -> None:
+def test_untrusted_certificate_prevents_delivery(tmp_path: Path) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
     subprocess.run(
         [

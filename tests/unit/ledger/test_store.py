@@ -1,4 +1,4 @@
-"""The ledger's promises: durable, append-only, and no entry can be altered, removed or moved unseen."""
+"""The ledger is durable and append-only, and detects altered, removed and moved entries."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def tamper(path: Path, statement: str) -> None:
     db.close()
 
 
-def test_entries_come_back_as_they_were_written(path: Path) -> None:
+def test_entries_round_trip(path: Path) -> None:
     with Ledger(path, clock_ns=lambda: 1_500_000_000) as ledger:
         ledger.append("job", {"b": 1, "a": {"x": [1, 2.5, None, "é"]}})
         ledger.append("generation", {"generation": Generation(number=0, ranks=(3, 4)), "course": Course.KEEP})
@@ -55,14 +55,14 @@ def test_entries_come_back_as_they_were_written(path: Path) -> None:
     assert second.value()["generation"]["ranks"] == [3, 4] and second.value()["course"] == "keep"
 
 
-def test_the_hash_is_the_documented_one() -> None:
+def test_hash_matches_the_documented_format() -> None:
     import hashlib
 
     text = '[1,5,"job","{\\"a\\":1}","' + GENESIS + '"]'
     assert entry_hash(1, 5, "job", canonical({"a": 1}), GENESIS) == hashlib.sha256(text.encode()).hexdigest()
 
 
-def test_an_opened_again_ledger_goes_on_with_its_chain(path: Path) -> None:
+def test_reopened_ledger_continues_its_chain(path: Path) -> None:
     filled(path, 2)
     with Ledger(path) as ledger:
         ledger.append_all([("note", {"n": 3}), ("note", {"n": 4})])
@@ -70,7 +70,7 @@ def test_an_opened_again_ledger_goes_on_with_its_chain(path: Path) -> None:
         assert ledger.verify().flaw is None
 
 
-def test_an_entry_survives_sigkill_as_soon_as_append_returned(path: Path) -> None:
+def test_appended_entry_survives_sigkill(path: Path) -> None:
     code = (
         "import sys, os, signal; from pathlib import Path; from keepstep.ledger.store import Ledger\n"
         "ledger = Ledger(Path(sys.argv[1])); ledger.append('job', {'x': 1})\n"
@@ -85,7 +85,7 @@ def test_an_entry_survives_sigkill_as_soon_as_append_returned(path: Path) -> Non
         assert ledger.verify().flaw is None
 
 
-def test_a_reader_follows_while_the_writer_writes_and_cannot_write(path: Path) -> None:
+def test_reader_sees_new_entries_and_cannot_write(path: Path) -> None:
     with Ledger(path) as ledger:
         ledger.append("a", {})
         with LedgerReader(path) as reader:
@@ -97,7 +97,7 @@ def test_a_reader_follows_while_the_writer_writes_and_cannot_write(path: Path) -
                 reader._db.execute("DELETE FROM entries")
 
 
-def test_a_finished_ledger_is_one_file_that_a_read_only_disk_may_hold(path: Path, tmp_path: Path) -> None:
+def test_closed_ledger_is_one_file_readable_in_a_read_only_directory(path: Path, tmp_path: Path) -> None:
     filled(path)
     assert not path.with_name("ledger.sqlite-wal").exists()
     alone = tmp_path / "alone"
@@ -109,13 +109,13 @@ def test_a_finished_ledger_is_one_file_that_a_read_only_disk_may_hold(path: Path
     alone.chmod(0o700)
 
 
-def test_there_is_one_writer_only(path: Path) -> None:
+def test_second_writer_is_rejected(path: Path) -> None:
     with Ledger(path), pytest.raises(UsageError, match="another controller"):
         Ledger(path)
     Ledger(path).close()
 
 
-def test_the_table_itself_refuses_changes(path: Path) -> None:
+def test_triggers_reject_updates_and_deletes(path: Path) -> None:
     filled(path)
     db = sqlite3.connect(path)
     with pytest.raises(sqlite3.IntegrityError, match="append-only"):
@@ -147,10 +147,10 @@ REHASHED = entry_hash(3, 7, "note", "{}", "f" * 64)
             f"UPDATE entries SET time_ns = 7, body = '{{}}', previous = '{'f' * 64}', hash = '{REHASHED}' WHERE sequence = 3",
             "entry 3 (note) was replaced: it does not follow entry 2",
         ),
-        ("UPDATE head SET sequence = 5", "entry 6 is not the one"),
+        ("UPDATE head SET sequence = 5", "entry 6 does not match the ledger's head"),
     ],
 )
-def test_the_first_wrong_entry_is_named(path: Path, statement: str, flaw: str) -> None:
+def test_verify_reports_the_first_invalid_entry(path: Path, statement: str, flaw: str) -> None:
     filled(path)
     tamper(path, statement)
     with LedgerReader(path) as reader:
@@ -158,7 +158,7 @@ def test_the_first_wrong_entry_is_named(path: Path, statement: str, flaw: str) -
     assert found is not None and found.startswith(flaw)
 
 
-def test_an_altered_entry_with_a_fresh_hash_breaks_the_next_link(path: Path) -> None:
+def test_altered_and_rehashed_entry_breaks_the_next_link(path: Path) -> None:
     filled(path)
     with LedgerReader(path) as reader:
         old = reader.entries()[2]
@@ -168,7 +168,7 @@ def test_an_altered_entry_with_a_fresh_hash_breaks_the_next_link(path: Path) -> 
         assert (reader.verify().flaw or "").startswith("entry 3 was replaced")
 
 
-def test_a_ledger_of_a_newer_version_is_refused_with_one_line(path: Path) -> None:
+def test_newer_format_is_a_one_line_error(path: Path) -> None:
     filled(path)
     db = sqlite3.connect(path)
     db.execute("PRAGMA user_version = 2")
@@ -181,14 +181,14 @@ def test_a_ledger_of_a_newer_version_is_refused_with_one_line(path: Path) -> Non
         assert len(reader.entries()) == 6
 
 
-def LedgerReader_version(path: Path, version: int) -> LedgerReader:  # noqa: N802 - reads as the class it makes
+def LedgerReader_version(path: Path, version: int) -> LedgerReader:  # noqa: N802
     db = sqlite3.connect(path)
     db.execute(f"PRAGMA user_version = {version}")
     db.close()
     return LedgerReader(path)
 
 
-def test_what_is_no_ledger_is_refused_with_one_line(path: Path, tmp_path: Path) -> None:
+def test_non_ledger_file_is_a_one_line_error(path: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no ledger"):
         LedgerReader(path)
     path.write_text("not a database at all, but long enough to be looked at" * 20)
@@ -206,7 +206,7 @@ def test_what_is_no_ledger_is_refused_with_one_line(path: Path, tmp_path: Path) 
             opener(other)
 
 
-def test_a_body_without_json_form_is_the_callers_mistake_and_harms_nothing(path: Path) -> None:
+def test_unserializable_body_raises_and_leaves_the_ledger_intact(path: Path) -> None:
     with Ledger(path) as ledger:
         with pytest.raises(TypeError):
             ledger.append("note", {"x": object()})
@@ -236,7 +236,7 @@ def write_many(ledger: Ledger) -> None:
         ledger.append("note", {"number": number, "text": "x" * 3000})
 
 
-def test_a_full_disk_is_told_and_the_chain_goes_on_when_there_is_room_again(disk: Path) -> None:
+def test_write_fails_on_a_full_disk_and_resumes_when_space_is_freed(disk: Path) -> None:
     filler = disk / "filler"
     with Ledger(disk / "ledger.sqlite") as ledger:
         ledger.append("job", {"x": 1})
@@ -269,7 +269,7 @@ except LedgerWriteFailed as failure:
 """
 
 
-def test_a_file_that_may_not_grow_is_told_and_the_chain_goes_on_afterwards(path: Path) -> None:
+def test_write_fails_at_the_file_size_limit_and_resumes_when_it_is_lifted(path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", LIMITED, str(path)], capture_output=True, text=True, timeout=60, check=True
     )

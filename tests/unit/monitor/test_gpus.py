@@ -1,4 +1,4 @@
-"""Which GPU belongs to which slot."""
+"""Mapping GPUs to slots."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.monitor.gpus import cards
     ("setting", "names"),
     [(None, None), ("", ()), ("4,5", ("4", "5")), (" 1 , 0", ("1", "0")), ("0,-1,1", ("0",)), ("GPU-a,2", ("GPU-a", "2"))],
 )  # fmt: skip
-def test_cuda_takes_devices_up_to_the_first_that_makes_no_sense(
+def test_visible_devices_stop_at_the_first_invalid_entry(
     setting: str | None, names: tuple[str, ...] | None
 ) -> None:
     assert visible_devices(setting) == names
@@ -36,7 +36,7 @@ def test_cuda_takes_devices_up_to_the_first_that_makes_no_sense(
             Card(index=3, uuid="GPU-ffff"),
             ("MIG-1",),
             (None, UNKNOWN),
-        ),  # whose part it is, only the driver knows
+        ),  # only the driver knows a MIG instance's parent GPU
         (None, None, (None, UNKNOWN)),
     ],
 )
@@ -46,7 +46,7 @@ def test_slot_n_has_the_nth_visible_device(
     assert slot_of(card, 2, visible) == found
 
 
-def test_without_a_driver_to_ask_the_gpus_are_listed_by_their_address(tmp_path: Path) -> None:
+def test_gpus_are_sorted_by_pci_address_without_a_driver(tmp_path: Path) -> None:
     for bus, uuid in (("0000:3b:00.0", "GPU-b"), ("0000:18:00.0", "GPU-a")):
         (tmp_path / bus).mkdir()
         (tmp_path / bus / "information").write_text(

@@ -1,4 +1,4 @@
-"""What the sources send and what the built-in policy speaks of are the same, and docs/health.md shows both."""
+"""The sources' signal kinds, the default policy's rules and docs/health.md are consistent."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from keepstep.config.settings import SOURCES
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Act, Rule
 from keepstep.launcher.health_sources import CLASSES
 
-OF_THE_NODE = ("host", "infiniband")  # what they see is no slot's
+OF_THE_NODE = ("host", "infiniband")  # their signals apply to the node, not to a slot
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
 
 def about(source: str, kind: str) -> list[Rule]:
-    """The rules for it, but for those about everything."""
+    """Return the default rules that match this signal, except for catch-all rules."""
     return [
         rule
         for rule in DEFAULT_RULES
@@ -25,7 +25,7 @@ def about(source: str, kind: str) -> list[Rule]:
 
 def default_action(source: str, kind: str, what: str) -> str:
     rules = about(source, kind)
-    if what.endswith("shown only"):
+    if what.endswith("display only"):
         return "none"
     if any(rule.codes for rule in rules):
         return "by its code"
@@ -37,12 +37,12 @@ def default_action(source: str, kind: str, what: str) -> str:
     return f"warn: alert (`others`); critical: {words}" if rule.severity == "critical" else words
 
 
-def test_every_source_that_can_be_chosen_is_there_under_its_name() -> None:
+def test_every_configurable_source_is_registered_under_its_name() -> None:
     assert tuple(CLASSES) == SOURCES
     assert [source.name for source in CLASSES.values()] == list(SOURCES)
 
 
-def test_every_rule_of_the_built_in_policy_speaks_of_a_signal_that_a_source_sends() -> None:
+def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
     sent = {(source.name, kind) for source in CLASSES.values() for kind in source.kinds}
     for rule in DEFAULT_RULES:
         if rule.source == "straggler":
@@ -52,7 +52,7 @@ def test_every_rule_of_the_built_in_policy_speaks_of_a_signal_that_a_source_send
         )
 
 
-def test_the_page_shows_every_signal_with_its_default_action() -> None:
+def test_docs_list_every_signal_with_its_default_action() -> None:
     page = PAGE.read_text(encoding="utf-8")
     for source in CLASSES.values():
         for kind, what in source.kinds.items():

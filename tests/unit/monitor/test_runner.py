@@ -1,4 +1,4 @@
-"""Sources on their threads: one that hangs, fails or floods leaves the others and the loop alone."""
+"""A source that hangs, fails or floods does not affect other sources or the event loop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LIMIT_S = 30.0
 
 
 class Scripted:
-    """A source of ours: `polls` tells what each poll does, the last one again and again."""
+    """A fake source. `polls` are called in order, and the last one repeats."""
 
     needs = "nothing"
     interval_s = 0.01
@@ -68,7 +68,7 @@ def states(signals: list[SignalSeen], source: str) -> list[str]:
     return [s.detail for s in signals if s.kind == "source" and s.source == source]
 
 
-def test_a_source_that_hangs_is_told_of_and_the_others_go_on() -> None:
+def test_hung_source_is_reported_and_others_continue() -> None:
     free = threading.Event()
 
     def hang() -> list[SignalSeen]:
@@ -81,37 +81,37 @@ def test_a_source_that_hangs_is_told_of_and_the_others_go_on() -> None:
     after: list[int] = []
 
     def until(signals: list[SignalSeen]) -> bool:
-        if any("not answered" in detail for detail in states(signals, "bad")):
+        if any("not responded" in detail for detail in states(signals, "bad")):
             after.append(sum(s.source == "good" for s in signals))
             if after[-1] > after[0] + 2:
                 free.set()
-        return "answers again" in states(signals, "bad")
+        return "is responding again" in states(signals, "bad")
 
     signals, _ = watched(watch, until)
-    assert states(signals, "bad") == ["works", "has not answered for 0.1 s", "answers again"]
+    assert states(signals, "bad") == ["running", "has not responded for 0.1 s", "is responding again"]
     assert good.closed.wait(LIMIT_S) and bad.closed.wait(LIMIT_S)
 
 
-def test_a_source_that_fails_is_told_once_per_reason_and_works_again() -> None:
+def test_failing_source_is_reported_once_per_error_and_recovers() -> None:
     def fail() -> list[SignalSeen]:
         raise RuntimeError("no such register")
 
     source = Scripted("s", fail, fail, fail, lambda: [signal("s")])
     signals, _ = watched(Watch("n", [source]), lambda found: any(s.kind == "k" for s in found))
-    assert states(signals, "s")[:2] == ["works", "fails: RuntimeError: no such register"]
+    assert states(signals, "s")[:2] == ["running", "failed: RuntimeError: no such register"]
     assert len(states(signals, "s")) <= 3
 
 
-def test_what_is_lacking_is_said_only_for_a_source_that_was_asked_for() -> None:
+def test_missing_requirement_is_logged_only_for_requested_sources() -> None:
     said: list[str] = []
     quiet, named = Scripted("quiet", lacks="a driver"), Scripted("named", lacks="a command")
     watch = Watch("n", [quiet, named], asked=["named"], say=lambda text, level: said.append(text))
     signals, _ = watched(watch, lambda found: len(found) >= 2)
-    assert said == ["health source named: lacks a command"]
-    assert states(signals, "quiet") == ["lacks a driver"]
+    assert said == ["health source named: requires a command"]
+    assert states(signals, "quiet") == ["requires a driver"]
 
 
-def test_a_flood_is_bounded_in_number_and_in_messages() -> None:
+def test_signals_per_poll_and_per_message_are_limited() -> None:
     source = Scripted("s", lambda: [signal("s", str(i)) for i in range(3 * MAX_OF_A_POLL)], list)
     signals, messages = watched(Watch("n", [source]), lambda found: len(found) >= MAX_OF_A_POLL)
     assert sum(s.kind != "source" for s in signals) == MAX_OF_A_POLL

@@ -1,4 +1,4 @@
-"""The lender under Slurm, on commands of our own: what is asked in which order, and what a refusal or silence comes to."""
+"""Slurm preemption against fake Slurm commands: the order of calls, errors and timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TAKE = PreemptMachine(number=1, machine="n1", lent_job="11", node="borrowed-1")
 
 
 class Commands:
-    """Slurm's commands as scripts on PATH; each call is written down."""
+    """Fake Slurm commands on PATH that record their calls."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -65,21 +65,23 @@ def does(one: Slurm, *actions: FindPreemptible | PreemptMachine | ReturnMachine)
     return asyncio.run(all_of_them())
 
 
-def test_an_idle_machine_is_taken_before_anybody_is_sent_back(commands: Commands) -> None:
+def test_idle_machine_is_preferred_over_preemption(commands: Commands) -> None:
     commands.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle'")
     idle = PreemptMachine(number=1, machine="n7", lent_job="", node="borrowed-1")
     found, taken, again = does(lender(), FindPreemptible(number=1), idle, FindPreemptible(number=2))
     assert found == PreemptibleFound(number=1, machine="n7")
     assert isinstance(taken, MachinePreempted) and (taken.agent_job, taken.detail) == ("77", "")
     assert not [call for call in commands.calls() if "requeuehold" in call]
-    assert again == PreemptibleFound(number=2, job="12", machine="n2"), "it was tried once"
+    assert again == PreemptibleFound(number=2, job="12", machine="n2"), "the idle machine was already tried"
 
 
-def test_the_agent_is_queued_for_the_whole_machine_before_its_job_is_sent_back(commands: Commands) -> None:
+def test_agent_is_submitted_exclusively_before_the_victim_is_requeued(commands: Commands) -> None:
     found, taken, back = does(
         lender(), FindPreemptible(number=1), TAKE, ReturnMachine(number=1, lent_job="11", agent_job="")
     )
-    assert found == PreemptibleFound(number=1, job="12", machine="n2"), "of the lowest priority, the youngest"
+    assert found == PreemptibleFound(number=1, job="12", machine="n2"), (
+        "lowest priority, then latest submission"
+    )
     assert isinstance(taken, MachinePreempted) and (taken.agent_job, taken.detail) == ("77", "")
     calls = commands.calls()
     queued = next(index for index, call in enumerate(calls) if call.startswith("sbatch"))
@@ -89,17 +91,17 @@ def test_the_agent_is_queued_for_the_whole_machine_before_its_job_is_sent_back(c
     assert calls[-2:] == ["scancel --full --me --name keepstep-gpt-1", "scontrol release 11"]
 
 
-def test_a_job_that_would_not_be_queued_again_is_passed_over(commands: Commands) -> None:
+def test_job_that_cannot_be_requeued_is_skipped(commands: Commands) -> None:
     commands.does(
         "scontrol", 'case "$4" in 12) echo "Requeue=0 BatchFlag=1" ;; *) echo "Requeue=1 BatchFlag=1" ;; esac'
     )
     assert does(lender(), FindPreemptible(number=1)) == [PreemptibleFound(number=1, job="11", machine="n1")]
     commands.does("scontrol", 'echo "Requeue=1 BatchFlag=0"')
     [none] = does(lender(), FindPreemptible(number=1))
-    assert isinstance(none, PreemptibleFound) and not none.machine and "may be requeued" in none.detail
+    assert isinstance(none, PreemptibleFound) and not none.machine and "no requeueable job" in none.detail
 
 
-def test_a_refusal_is_told_and_only_a_job_that_is_held_needs_its_release(commands: Commands) -> None:
+def test_errors_are_reported_and_release_fails_only_for_a_held_job(commands: Commands) -> None:
     refused = "echo 'error: Access/permission denied' >&2; exit 1"
     back = ReturnMachine(number=1, lent_job="11", agent_job="77")
     commands.does("scontrol", refused)
@@ -128,7 +130,7 @@ def test_a_refusal_is_told_and_only_a_job_that_is_held_needs_its_release(command
         ("scontrol", ReturnMachine(number=1, lent_job="11", agent_job="77")),
     ],
 )
-def test_a_command_that_hangs_is_ended_and_said(
+def test_hung_command_is_killed_and_reported(
     commands: Commands,
     monkeypatch: pytest.MonkeyPatch,
     silent: str,
@@ -143,7 +145,7 @@ def test_a_command_that_hangs_is_ended_and_said(
     assert not Path("/proc", (commands.folder / "pid").read_text().strip()).exists()
 
 
-def test_an_agent_that_does_not_start_in_time_is_said_with_slurms_own_reason(
+def test_agent_start_timeout_includes_slurms_reason(
     commands: Commands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preemption, "FREE_TIMEOUT_S", 0.2)

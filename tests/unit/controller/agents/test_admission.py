@@ -1,4 +1,4 @@
-"""Who the controller takes as an agent, what it believes, and what the reader's token may do."""
+"""Agent admission, report validation and the read-only token."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def machine() -> ScriptedMachine:
 
 
 async def refusal(job: Job, hello: AgentHello) -> tuple[int, str]:
-    """How an agent with this hello is turned away."""
+    """Return the close code and reason with which this hello is rejected."""
     async with connect(job.websocket_url, proxy=None) as sock:
         await sock.send(encode(hello))
         with pytest.raises(ConnectionClosed) as closed:
@@ -46,7 +46,7 @@ async def refusal(job: Job, hello: AgentHello) -> tuple[int, str]:
 
 
 async def drain(sock: ClientConnection) -> None:
-    """Read on until the connection ends."""
+    """Read until the connection closes."""
     while True:
         await sock.recv(decode=False)
 
@@ -69,20 +69,20 @@ def listener() -> Iterator[socket.socket]:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
-        ({"node": "../etc"}, "a node's name is"),
-        ({"node": ""}, "a node's name is"),
-        ({"node": "n" * 65}, "a node's name is"),
-        ({"slots": 0}, "a node offers 1 to"),
-        ({"slots": 1 << 40}, "a node offers 1 to"),
-        ({"labels": {"rack": "r" * 1000}}, "a node has at most"),
-        ({"workers": (-1,)}, "workers have numbers"),
+        ({"node": "../etc"}, "a node name must be"),
+        ({"node": ""}, "a node name must be"),
+        ({"node": "n" * 65}, "a node name must be"),
+        ({"slots": 0}, "a node must have 1 to"),
+        ({"slots": 1 << 40}, "a node must have 1 to"),
+        ({"labels": {"rack": "r" * 1000}}, "a node may have at most"),
+        ({"workers": (-1,)}, "worker numbers must not be negative"),
         ({"peer": "no-port"}, "not HOST:PORT"),
-        ({"token": read_token(TOKEN)}, "this token may only read"),
+        ({"token": read_token(TOKEN)}, "this token is read-only"),
     ],
 )
-def test_what_an_agent_says_of_itself_is_checked(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
+def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
     async def story(job: Job) -> None:
         code, reason = await refusal(job, replace(HELLO, **changed))
         assert 4400 <= code < 4500 and said in reason
@@ -91,21 +91,21 @@ def test_what_an_agent_says_of_itself_is_checked(tmp_path: Path, changed: dict[s
     assert not any(isinstance(event, evt.AgentJoined) for event in told)
 
 
-def test_an_agent_that_others_could_not_reach_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_unreachable_agent_is_rejected_with_a_fix(tmp_path: Path) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        peer = f"127.0.0.1:{closed.getsockname()[1]}"  # nobody listens there
+        peer = f"127.0.0.1:{closed.getsockname()[1]}"  # bound but not listening
 
         async def story(job: Job) -> None:
             code, reason = await refusal(job, replace(HELLO, peer=peer))
             assert code == 4404 and peer in reason and "--advertise" in reason
 
         job = tell(tmp_path, story)
-    (line,) = [text for text, _ in job.said if "refused" in text]
-    assert peer in line and "its connection comes from 127.0.0.1" in line and "--advertise" in line
+    (line,) = [text for text, _ in job.said if "rejected" in text]
+    assert peer in line and "it connects from 127.0.0.1" in line and "--advertise" in line
 
 
-def test_an_agent_that_can_be_reached_is_taken(tmp_path: Path, listener: socket.socket) -> None:
+def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) -> None:
     async def story(job: Job) -> None:
         async with agent(job, replace(HELLO, peer=f"127.0.0.1:{listener.getsockname()[1]}")):
             pass
@@ -113,25 +113,25 @@ def test_an_agent_that_can_be_reached_is_taken(tmp_path: Path, listener: socket.
     assert any(isinstance(event, evt.AgentJoined) for event in tell(tmp_path, story).machine.told)
 
 
-def test_a_name_belongs_to_one_agent_at_a_time(tmp_path: Path) -> None:
+def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
     async def story(job: Job) -> None:
         async with agent(job):
             code, reason = await refusal(job, replace(HELLO, pid=os.getpid()))
-            assert code == 4410 and "give this one --node" in reason
+            assert code == 4410 and "choose a different name with --node" in reason
         async with agent(job, replace(HELLO, pid=os.getpid())):
             pass  # the first one has left
 
     tell(tmp_path, story)
 
 
-@pytest.mark.parametrize("few_agents", [0, FEW_AGENTS])  # reports of many go past the queues
+@pytest.mark.parametrize("few_agents", [0, FEW_AGENTS])  # with and without batching
 @pytest.mark.parametrize(
-    ("lie", "said"),
+    ("lie", "expected"),
     [
-        (evt.WorkerExited(worker=7, status=0), "worker 7 lives on m, and n speaks for it"),
-        (evt.ProbeAnswered(node="m", by="m", outcome="silent"), "n speaks for m"),
-        (evt.NodeProgressed(node="m", generation=0, published=1, steps={}), "n speaks for m"),
-        (evt.NodeProgressed(node="n", generation=0, published=1, steps={7: 1}), "worker 7 lives on m"),
+        (evt.WorkerExited(worker=7, status=0), "n reported on worker 7, which runs on m"),
+        (evt.ProbeAnswered(node="m", by="m", outcome="silent"), "n reported on behalf of m"),
+        (evt.NodeProgressed(node="m", generation=0, published=1, steps={}), "n reported on behalf of m"),
+        (evt.NodeProgressed(node="n", generation=0, published=1, steps={7: 1}), "worker 7, which runs on m"),
         (evt.NodeResumed(node="n", generation=0, steps={4: 1, 5: -1}), "steps of worker 5 cannot be -1"),
         (evt.FailureReported(worker=4, generation=3, reason=""), "generation 3 was never announced"),
         (
@@ -141,7 +141,7 @@ def test_a_name_belongs_to_one_agent_at_a_time(tmp_path: Path) -> None:
         (evt.WorkerExited(worker=4, status=0, step=-3), "step cannot be -3"),
     ],
 )
-def test_an_agent_that_lies_is_cut_off_and_the_lie_is_said(
+def test_invalid_report_is_logged_and_closes_the_connection(
     tmp_path: Path, lie: evt.Event, said: str, few_agents: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batching, "FEW_AGENTS", few_agents)
@@ -159,16 +159,16 @@ def test_an_agent_that_lies_is_cut_off_and_the_lie_is_said(
     assert not any(type(event) is type(lie) for event in job.machine.told)
 
 
-def test_an_agent_cannot_claim_the_workers_of_another(tmp_path: Path) -> None:
+def test_agent_cannot_claim_another_nodes_workers(tmp_path: Path) -> None:
     async def story(job: Job) -> None:
         async with agent(job, replace(HELLO, node="m", workers=(7,))):
             _, reason = await refusal(job, replace(HELLO, workers=(7,)))
-            assert "worker 7 lives on m" in reason
+            assert "worker 7 runs on m" in reason
 
     tell(tmp_path, story)
 
 
-def test_the_readers_token_reads_and_nothing_else(tmp_path: Path) -> None:
+def test_read_only_token_cannot_stop_the_job(tmp_path: Path) -> None:
     reader = read_token(TOKEN)
 
     async def story(job: Job) -> None:
@@ -176,13 +176,13 @@ def test_the_readers_token_reads_and_nothing_else(tmp_path: Path) -> None:
             status, _ = await job.request("GET", path, token=reader)
             assert status == 200
         status, body = await job.request("POST", "/api/stop", token=reader)
-        assert status == 403 and "may only read" in body["error"]
+        assert status == 403 and "is read-only" in body["error"]
         assert not any(isinstance(event, evt.StopRequested) for event in job.machine.told)
 
     tell(tmp_path, story)
 
 
-def test_both_tokens_lie_in_the_run_directory_for_their_owner_only(tmp_path: Path) -> None:
+def test_token_files_are_private_and_removed_with_the_address(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     run.make()
     run.publish_address("http://127.0.0.1:1", "j", TOKEN, read_token(TOKEN))

@@ -1,4 +1,4 @@
-"""What many nodes report becomes few events, and nothing that an agent says later overtakes what it said before."""
+"""Reports from many nodes are merged into few events, and each agent's reports stay in order."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def verdict(node: str, worker: int, course: str = "keep") -> NodeRecoveryPlanned
 
 
 async def heard(agents: int, *events: Event) -> list[Event | Persist]:
-    """What the machine gets, and that it gets it without another event."""
+    """Return the events that reach the queue, without sending a further event to flush it."""
     queue: asyncio.Queue[Event | Persist] = asyncio.Queue(1)
     joining = Joining(queue, lambda: agents)
     found: list[Event | Persist] = []
@@ -53,7 +53,7 @@ async def heard(agents: int, *events: Event) -> list[Event | Persist]:
     return found
 
 
-def test_steps_of_many_nodes_are_one_event() -> None:
+def test_progress_of_many_nodes_is_merged() -> None:
     first, second, third = steps("a", 1, 7, w1=8), steps("b", 1, 8, w2=9), steps("c", 1, 8, w3=8)
     (together,) = asyncio.run(heard(FEW_AGENTS + 1, first, second, third))
     assert isinstance(together, NodeProgressed)
@@ -62,12 +62,12 @@ def test_steps_of_many_nodes_are_one_event() -> None:
     assert asyncio.run(heard(FEW_AGENTS, first, second, third)) == [first, second, third]
 
 
-def test_a_death_and_a_newer_generation_take_the_steps_before_them_along() -> None:
+def test_exit_and_new_generation_keep_their_order_with_progress() -> None:
     first, second, third = steps("a", 1, 7, w1=8), steps("b", 1, 7, w2=8), steps("c", 2, 8, w3=8)
     assert asyncio.run(heard(FEW_AGENTS + 1, first, DEAD, second, third)) == [first, DEAD, second, third]
 
 
-def test_a_recovery_of_many_nodes_is_a_few_events() -> None:
+def test_recovery_reports_are_merged_by_kind() -> None:
     news = [
         verdict("a", 1),
         verdict("b", 2, "receive"),
@@ -86,8 +86,8 @@ def test_a_recovery_of_many_nodes_is_a_few_events() -> None:
     assert progressed == steps("a", 1, 8, w1=8, w2=8, w3=8)
 
 
-def test_what_a_node_says_joins_nothing_that_was_begun_before_its_last_word() -> None:
-    """`c` has resumed only after its step was told: its word may not stand before that."""
+def test_report_is_not_merged_into_a_batch_older_than_its_nodes_last() -> None:
+    """Node `c` reported progress before it resumed, so its NodeResumed must not move ahead of that."""
     back = NodeResumed(node="a", generation=1, steps={1: 8})
     late = NodeResumed(node="c", generation=1, steps={3: 8})
     news = [back, steps("a", 1, 7, w1=8), steps("c", 1, 7, w3=8), late, steps("b", 1, 7, w2=8)]

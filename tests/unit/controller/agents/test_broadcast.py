@@ -1,4 +1,4 @@
-"""Every agent can make the newest announcement out of what it is sent and what it knows."""
+"""Every agent can reconstruct the latest announcement from its previous one and the delta."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def told(announce: Announce, **more: str) -> Announce:
     return Announce(generation=announce.generation, reason="", peers={**announce.peers, **more})
 
 
-def test_agents_that_know_different_nodes_of_one_generation_all_end_up_with_the_same() -> None:
+def test_agents_with_different_previous_announcements_converge() -> None:
     links = {name: AgentLink(name) for name in "abc"}
     for link in links.values():
         link.muted = False

@@ -1,4 +1,4 @@
-"""The controller's promises to its agents: order, patience and bounds; and that only friends get in."""
+"""Agent connections: ordering, reconnection, limits and authentication."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.unit.controller.scripted import (
 )
 
 
-def test_actions_reach_the_agent_of_the_node_in_order_and_its_events_come_back(tmp_path: Path) -> None:
+def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_path: Path) -> None:
     generation = Generation(number=0, ranks=(4, 5), fresh=True)
     machine = ScriptedMachine(
         {
@@ -71,11 +71,11 @@ def test_actions_reach_the_agent_of_the_node_in_order_and_its_events_come_back(t
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
     assert exited.first_evidence_s is not None
     assert 1.5 <= time.monotonic() - exited.first_evidence_s < DEADLINE_S, (
-        "an age, counted back from our clock"
+        "the age is converted to the controller's clock"
     )
 
 
-def test_reports_that_are_taken_at_once_stay_in_order_with_all_others(
+def test_batched_reports_stay_in_order_with_other_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batching, "FEW_AGENTS", 0)
@@ -94,10 +94,11 @@ def test_reports_that_are_taken_at_once_stay_in_order_with_all_others(
     assert machine.told[1:5] == [steps[0], exits[0], steps[1], exits[1]]
 
 
-def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declared_lost(
+def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
     tmp_path: Path,
 ) -> None:
-    # What was said before the machine knew of the return was meant for another agent, perhaps a dead one.
+    # Messages from before the state machine saw the reconnection were meant for a previous, possibly dead,
+    # agent.
     machine = ScriptedMachine(
         {
             evt.WorkerIdle: (act.StartWorker(worker=7, node="n", slot=1, reason="r"),),
@@ -131,7 +132,7 @@ def _fields(hello: AgentHello) -> dict[str, Any]:
     return {name: getattr(hello, name) for name in hello.__dataclass_fields__}
 
 
-def test_an_agent_that_says_nothing_is_silent_until_it_speaks(tmp_path: Path) -> None:
+def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.HeartbeatResumed: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -149,7 +150,7 @@ def test_an_agent_that_says_nothing_is_silent_until_it_speaks(tmp_path: Path) ->
     assert silent.node == "n" and silent.silent_s > 1.0
 
 
-def test_a_controller_whose_loop_stood_still_calls_nobody_silent(tmp_path: Path) -> None:
+def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -164,7 +165,7 @@ def test_a_controller_whose_loop_stood_still_calls_nobody_silent(tmp_path: Path)
     assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
 
 
-def test_agents_are_told_to_speak_less_often_when_there_are_many() -> None:
+def test_intervals_grow_with_the_number_of_agents() -> None:
     told: list[Any] = []
     links = {f"n{number}": connection.AgentLink(f"n{number}") for number in range(1000)}
     beats = Heartbeats(links, SPEC, told.append, 1.0)
@@ -173,10 +174,10 @@ def test_agents_are_told_to_speak_less_often_when_there_are_many() -> None:
     assert beats.welcome(last).heartbeat_s == 0.5 == first.heartbeat_s
     told_anew = first._waiting.get_nowait()
     assert (told_anew.heartbeat_s, told_anew.progress_s) == (0.5, 5.0)
-    assert beats.welcome(last).heartbeat_s == 0.5 and first._waiting.empty(), "told once"
+    assert beats.welcome(last).heartbeat_s == 0.5 and first._waiting.empty(), "sent only once"
 
 
-def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp_path: Path) -> None:
+def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None:
     flood = [act.StandBy(worker=4, rehearse_rank=1)] * (connection.MAX_WAITING_MESSAGES + 50)
     machine = ScriptedMachine(
         {
@@ -196,11 +197,11 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         await running
 
     play(tmp_path, machine, story)
-    assert "takes no messages" in machine.told[-1].reason  # type: ignore[union-attr]
+    assert "has stopped reading messages" in machine.told[-1].reason  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
-    ("first", "code", "said"),
+    ("first", "code", "expected"),
     [
         (encode(AgentHello(**{**_fields(HELLO), "token": "guess"})), 4401, "token"),
         (encode(AgentHello(**{**_fields(HELLO), "token": ""})), 4401, "token"),
@@ -210,7 +211,7 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         (b"", 4400, "JSON"),
     ],
 )
-def test_a_stranger_is_turned_away_with_the_reason(
+def test_invalid_first_message_is_rejected_with_the_reason(
     tmp_path: Path, first: bytes, code: int, said: str
 ) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
@@ -238,7 +239,7 @@ def test_a_stranger_is_turned_away_with_the_reason(
         b'{"type": "WorkerParked"}',
     ],
 )
-def test_an_agent_that_says_what_it_may_not_is_cut_off(tmp_path: Path, message: bytes) -> None:
+def test_forbidden_message_closes_the_connection(tmp_path: Path, message: bytes) -> None:
     machine = ScriptedMachine({evt.StopRequested: END, evt.AgentLost: ()})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -253,7 +254,7 @@ def test_an_agent_that_says_what_it_may_not_is_cut_off(tmp_path: Path, message: 
     assert [event.signal for event in machine.told if isinstance(event, evt.StopRequested)] == ["SIGINT"]
 
 
-def test_a_message_beyond_the_size_limit_closes_the_connection(tmp_path: Path) -> None:
+def test_oversized_message_closes_the_connection(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:
@@ -267,7 +268,7 @@ def test_a_message_beyond_the_size_limit_closes_the_connection(tmp_path: Path) -
     play(tmp_path, machine, story)
 
 
-def test_a_newer_connection_of_a_node_replaces_the_older_one(tmp_path: Path) -> None:
+def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {evt.WorkerIdle: (act.StartWorker(worker=3, node="n", slot=0, reason="r"),), evt.StopRequested: END}
     )
@@ -284,7 +285,7 @@ def test_a_newer_connection_of_a_node_replaces_the_older_one(tmp_path: Path) -> 
     play(tmp_path, machine, story)
 
 
-def test_a_second_stop_while_agents_leave_is_a_hard_one(tmp_path: Path) -> None:
+def test_second_stop_during_shutdown_is_hard(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def story(job: Job, running: asyncio.Task[int]) -> None:

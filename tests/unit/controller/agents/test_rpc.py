@@ -1,4 +1,4 @@
-"""A question that nobody waits for: the agents do what it takes and say nothing."""
+"""Requests without a reply: the agents execute them and send no answer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keepstep.wire.messages import Answer, Ask
 
 
 class Link(AgentLink):
-    """Keeps what was sent."""
+    """Records sent messages."""
 
     def __init__(self, node: str) -> None:
         super().__init__(node)
@@ -25,7 +25,7 @@ class Link(AgentLink):
         self.sent.append(decode(message))
 
 
-def test_while_thousands_are_told_others_have_their_turn() -> None:
+def test_large_broadcast_yields_to_other_tasks() -> None:
     async def scenario() -> None:
         links = {str(number): Link(str(number)) for number in range(1000)}
         telling = asyncio.create_task(ask_all(links, tuple(links), "evidence", {}, None))
@@ -37,7 +37,7 @@ def test_while_thousands_are_told_others_have_their_turn() -> None:
     asyncio.run(scenario())
 
 
-def test_nodes_that_are_not_waited_for_do_the_work_and_do_not_answer() -> None:
+def test_request_without_timeout_is_executed_but_not_answered() -> None:
     done: list[Mapping[str, Any]] = []
     answers: list[Answer] = []
 

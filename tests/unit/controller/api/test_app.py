@@ -1,4 +1,4 @@
-"""The controller's API: only with the token, only on its own address, and gone when the job has ended."""
+"""The controller's API: authentication, input validation and the listener's lifetime."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.controller.scripted import (
 )
 
 
-def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
+def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
             evt.WorkerIdle: (act.Persist(kind="incident", body={"number": 1, "reason": "why"}),),
@@ -76,7 +76,7 @@ def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
     assert machine.told[-1] == evt.StopRequested(signal="API", hard=True)
 
 
-def test_a_port_in_use_is_one_clear_line() -> None:
+def test_port_in_use_is_a_one_line_error() -> None:
     taken = bind("127.0.0.1", 0)
     port = taken.getsockname()[1]
     with pytest.raises(UsageError, match=f"port {port} on 127.0.0.1 is in use") as caught:
@@ -85,7 +85,7 @@ def test_a_port_in_use_is_one_clear_line() -> None:
     taken.close()
 
 
-def test_the_listener_is_on_the_loopback_and_gone_after_stop(tmp_path: Path) -> None:
+def test_listener_binds_to_loopback_and_closes_on_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
     urls: list[str] = []
 
@@ -97,3 +97,15 @@ def test_the_listener_is_on_the_loopback_and_gone_after_stop(tmp_path: Path) -> 
     play(tmp_path, machine, story)
     with pytest.raises(ConnectionRefusedError):
         http.client.HTTPConnection(urls[0].removeprefix("http://"), timeout=5).connect()
+
+
+def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> None:
+    async def story(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job):
+            pass
+        await until(lambda: not job.controller.nodes)
+        assert await job.request("GET", "/api/nodes/m/logs") == (404, {"error": "there is no node m"})
+        assert (await job.request("GET", "/api/nodes/n/logs"))[0] == 503
+        job.controller.request_stop("SIGINT")
+
+    play(tmp_path, ScriptedMachine({evt.StopRequested: END}), story)

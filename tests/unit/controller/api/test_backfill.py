@@ -1,4 +1,4 @@
-"""What is taken into the queue of fill jobs, and what is refused with one line."""
+"""Validation and persistence of backfill requests."""
 
 from __future__ import annotations
 
@@ -16,13 +16,17 @@ from tests.unit.controller.scripted import END, Job, ScriptedMachine, play
 
 
 class Refusing(ScriptedMachine):
-    """It knows fill job 1 only."""
+    """Knows only backfill job 1."""
 
     def refusal(self, event: Any) -> str | None:
-        return "there is no such fill job" if isinstance(event, BackfillRemoved) and event.fill != 1 else None
+        return (
+            "there is no such backfill job"
+            if isinstance(event, BackfillRemoved) and event.fill != 1
+            else None
+        )
 
 
-def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: Path) -> None:
+def test_invalid_backfill_requests_get_one_line_errors(tmp_path: Path) -> None:
     machine = Refusing({evt.StopRequested: END})
     good = {"command": ["a", "-b"], "directory": "/x", "priority": -3, "by": "me"}
 
@@ -48,7 +52,7 @@ def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: 
             assert status == 400 and "\n" not in said["error"], wrong
         for wrong in ({}, {"fill": "1"}, {"fill": 1, "more": 2}):
             assert (await post("/remove", wrong))[0] == 400
-        assert await post("/remove", {"fill": 2}) == (409, {"error": "there is no such fill job"})
+        assert await post("/remove", {"fill": 2}) == (409, {"error": "there is no such backfill job"})
         assert (await post("", good))[0] == (await post("/remove", {"fill": 1}))[0] == 202
         assert (await job.request("POST", "/api/fill", "guess", json.dumps(good).encode()))[0] == 401
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
@@ -61,8 +65,8 @@ def test_a_command_is_a_list_of_words_and_everything_else_is_one_line(tmp_path: 
     ]
 
 
-def test_what_was_acknowledged_is_in_the_ledger(tmp_path: Path) -> None:
-    """On a slow disk too: a controller that is killed right after its answer has not lost the command."""
+def test_accepted_request_is_already_in_the_ledger(tmp_path: Path) -> None:
+    """Even with a slow disk, a controller that is killed right after responding must not lose the request."""
     queued = act.Persist(kind="note", body={"about": "fill", "stage": "queued"})
     machine = Refusing({evt.StopRequested: END, BackfillAdded: [queued]})
 

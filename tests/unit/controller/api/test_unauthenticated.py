@@ -1,4 +1,4 @@
-"""What somebody without the token can cost the controller: one small message, one place for a while, no more."""
+"""Limits on unauthenticated clients: message size, connection count and idle time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def is_cut(reader: asyncio.StreamReader) -> bool:
     return True
 
 
-def test_a_first_message_is_bounded_and_an_agents_later_ones_are_not(tmp_path: Path) -> None:
+def test_size_limit_applies_only_before_authentication(tmp_path: Path) -> None:
     async def story(job: Job) -> None:
         async with connect(job.websocket_url, proxy=None) as stranger:
             with contextlib.suppress(ConnectionClosed):
@@ -57,7 +57,7 @@ def test_a_first_message_is_bounded_and_an_agents_later_ones_are_not(tmp_path: P
     tell(tmp_path, story)
 
 
-def test_there_are_only_so_many_strangers_and_an_agent_is_none(
+def test_connection_limit_counts_only_unauthenticated_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(strangers, "MAX_STRANGERS", 2)
@@ -77,7 +77,9 @@ def test_there_are_only_so_many_strangers_and_an_agent_is_none(
     tell(tmp_path, story)
 
 
-def test_who_asks_for_nothing_is_cut_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_request_is_aborted_at_the_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 0.1)
 
     async def story(job: Job) -> None:
@@ -92,10 +94,10 @@ def test_who_asks_for_nothing_is_cut_at_the_deadline(tmp_path: Path, monkeypatch
     tell(tmp_path, story)
 
 
-def test_an_agent_that_has_left_over_tls_is_forgotten_without_a_word(
+def test_request_deadline_after_a_tls_disconnect_raises_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its deadline struck after it had left, and a traceback stood on the controller's console."""
+    """Regression: the deadline fired after the agent had disconnected and logged a traceback."""
     monkeypatch.setattr(strangers, "REQUEST_TIMEOUT_S", 1.0)
     files = Authority(tmp_path / "tls").issue("node")
     troubles: list[str] = []

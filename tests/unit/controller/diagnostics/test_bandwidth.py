@@ -1,4 +1,4 @@
-"""Clocks and links between nodes, measured over real sockets by two agents' own answerers."""
+"""Clock and link measurements, using the agents' request handlers over real sockets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.certificates import Authority
 
 
 class Nodes:
-    """Agents without their connection to a controller: node -> its answers."""
+    """The agents' request handlers by node, without a controller connection."""
 
     def __init__(self, tls: TlsFiles | None = None, **addresses: str) -> None:
         self.questions = {node: Questions() for node in addresses}
@@ -37,7 +37,7 @@ class Nodes:
         return await self.questions[node].answer(Ask(request=1, what=what, about=about))
 
 
-def test_a_ring_of_nodes_is_measured_each_sends_and_receives_once() -> None:
+def test_each_node_of_the_ring_sends_and_receives_once() -> None:
     nodes = Nodes(a="127.0.0.1", b="127.0.0.2", c="127.0.0.3")
     links = asyncio.run(measure_network(nodes))
     assert {(link["from"], link["to"]) for link in links} == {("a", "b"), ("b", "c"), ("c", "a")}
@@ -47,16 +47,16 @@ def test_a_ring_of_nodes_is_measured_each_sends_and_receives_once() -> None:
         assert 0 < link["latency_s"] < 1
 
 
-def test_one_node_has_no_network() -> None:
+def test_single_node_has_no_links() -> None:
     assert asyncio.run(measure_network(Nodes(a="127.0.0.1"))) == []
 
 
-def test_a_node_that_cannot_be_reached_is_told_with_its_address() -> None:
+def test_unreachable_node_is_reported_with_its_address() -> None:
     class Unreachable(Nodes):
         async def ask(self, node: str, what: str, about: Mapping[str, Any], timeout_s: float) -> Answer:
             if what == "link.listen":
                 with socket.socket() as taken:
-                    taken.bind(("127.0.0.1", 0))  # bound, and nobody listens
+                    taken.bind(("127.0.0.1", 0))  # bound but not listening
                     place = {"host": "127.0.0.1", "port": taken.getsockname()[1]}
                 return Answer(request=1, ok=True, data=json.dumps(place).encode())
             return await super().ask(node, what, about, timeout_s)
@@ -67,7 +67,7 @@ def test_a_node_that_cannot_be_reached_is_told_with_its_address() -> None:
     assert "ConnectionRefusedError" in link["detail"]
 
 
-def test_a_listener_hangs_up_on_whoever_does_not_know_the_secret_and_serves_who_does() -> None:
+def test_listener_serves_only_clients_with_the_secret() -> None:
     async def story() -> dict[str, Any]:
         nodes, secret = Nodes(a="127.0.0.1"), secrets.token_hex(32)
         place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
@@ -84,14 +84,14 @@ def test_a_listener_hangs_up_on_whoever_does_not_know_the_secret_and_serves_who_
     assert asyncio.run(story())["bytes"] == 1 << 20
 
 
-def test_where_the_job_speaks_tls_the_secret_crosses_no_network_in_clear(tmp_path: Path) -> None:
+def test_listener_rejects_plaintext_when_the_job_uses_tls(tmp_path: Path) -> None:
     async def story() -> dict[str, Any]:
         tls, secret = Authority(tmp_path / "ca").issue("node"), "ab" * 32
         nodes = Nodes(tls, a="127.0.0.1", b="127.0.0.2")
         place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
 
         def stranger() -> bytes:
-            """Who knows the secret and has no certificate."""
+            """Connect with the secret but without a certificate."""
             with socket.create_connection((place["host"], place["port"]), 5) as connection:
                 connection.sendall(bytes.fromhex(secret) + b".")
                 with contextlib.suppress(ConnectionError):
@@ -105,7 +105,7 @@ def test_where_the_job_speaks_tls_the_secret_crosses_no_network_in_clear(tmp_pat
     assert asyncio.run(story())["bytes"] == 1 << 20
 
 
-def test_nobody_listens_after_a_measurement() -> None:
+def test_listener_closes_after_a_measurement() -> None:
     async def story() -> int:
         nodes, secret = Nodes(a="127.0.0.1"), secrets.token_hex(32)
         place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
@@ -122,7 +122,7 @@ def test_nobody_listens_after_a_measurement() -> None:
     assert asyncio.run(story()) == 0
 
 
-def test_a_clock_is_told_with_the_error_of_its_measurement() -> None:
+def test_clock_offset_is_within_its_reported_error() -> None:
     (clock,) = asyncio.run(measure_clocks(Nodes(a="127.0.0.1")))
     assert clock["detail"] == ""
     assert abs(clock["ahead_s"]) <= clock["error_s"] + 0.001

@@ -1,4 +1,6 @@
-"""Of a large fleet some nodes are asked about a death that explains itself, and all about any other incident."""
+"""In a large job, only some nodes are queried after a plain worker death, and all of them after other
+incidents.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def stand(rank: int, *, alive: bool = True, inside: bool = True, waited_s: float
 
 
 class Fleet:
-    """One rank a node. `told` answered, `kept` were only to write their evidence."""
+    """One rank per node. `answered` lists the nodes that replied, `dump_only` those that only wrote their
+    diagnostics.
+    """
 
     def __init__(self, stands: Mapping[int, dict[str, Any]]) -> None:
         self.stands = stands
@@ -63,7 +67,7 @@ class Fleet:
 
 
 def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
-    """The ledger's note about an incident in which LOST was lost."""
+    """Return the ledger note for an incident in which rank LOST failed."""
     notes: list[dict[str, Any]] = []
 
     async def scenario() -> None:
@@ -84,7 +88,7 @@ def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
     return note
 
 
-def test_a_death_that_explains_itself_takes_the_words_of_few() -> None:
+def test_plain_death_collects_summaries_from_few_nodes() -> None:
     fleet = Fleet({LOST: stand(LOST, alive=False, inside=False)})
     note = inquire(fleet)
     assert len(fleet.told) == ASKED_FIRST and fleet.told[0] == NODES[LOST]
@@ -99,12 +103,14 @@ def test_a_death_that_explains_itself_takes_the_words_of_few() -> None:
         pytest.param(
             {LOST: stand(LOST, alive=False, waited_s=600), OUTSIDE: stand(OUTSIDE, inside=False)},
             "death",
-            id="it died of a long wait",
+            id="death after a long wait",
         ),
-        pytest.param({OUTSIDE: stand(OUTSIDE, inside=False)}, "suspicion", id="nobody died"),
+        pytest.param({OUTSIDE: stand(OUTSIDE, inside=False)}, "suspicion", id="no death"),
     ],
 )
-def test_everybody_is_asked_when_another_may_be_guilty(stands: dict[int, dict[str, Any]], cause: str) -> None:
+def test_all_nodes_are_queried_when_another_rank_may_be_to_blame(
+    stands: dict[int, dict[str, Any]], cause: str
+) -> None:
     fleet = Fleet(stands)
     note = inquire(fleet, cause)
     assert sorted(fleet.told) == NODES and not fleet.kept

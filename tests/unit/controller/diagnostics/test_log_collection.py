@@ -1,4 +1,4 @@
-"""What the controller keeps of its nodes when a job ends: all that they tell in time, and nothing twice."""
+"""Collection of diagnostics and log tails from the nodes when a job ends."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ INCIDENTS = [
 
 
 class Nodes:
-    """`beside` writes into the controller's run directory, `cut-off` never answers."""
+    """Node `beside` shares the controller's run directory. Node `cut-off` never answers."""
 
     def __init__(self, run_dir: Path) -> None:
         (run_dir / "logs").mkdir()
@@ -57,19 +57,19 @@ class Nodes:
         asyncio.run(end())
 
 
-def test_evidence_and_last_lines_are_kept_and_a_silent_node_costs_a_bounded_time(
+def test_files_are_collected_despite_an_unresponsive_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_collection, "MOST_S", 0.5)
     nodes = Nodes(tmp_path)
     nodes.bring()
     assert [entry[1:] for entry in nodes.asked if entry[0] == "far"] == [
-        ("evidence-files", 4),  # in which the job has ended, most likely
+        ("evidence-files", 4),  # the incident that most likely ended the job
         ("last-lines", None),
         ("evidence-files", 1),
     ]
     assert {entry[0] for entry in nodes.asked} == {"far", "cut-off"}, (
-        "what lies here already is not asked for"
+        "nodes that share the run directory are skipped"
     )
     assert nodes.run.evidence_of(4, "far").read_bytes() == b"evidence-files 4"
     assert nodes.run.last_lines_of("far").read_bytes() == b"last-lines None"
@@ -77,20 +77,20 @@ def test_evidence_and_last_lines_are_kept_and_a_silent_node_costs_a_bounded_time
     assert not nodes.run.last_lines_of("cut-off").exists()
 
 
-def test_a_job_that_never_had_ranks_ends_without_a_question(tmp_path: Path) -> None:
+def test_nothing_is_collected_if_the_job_never_started(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     nodes.bring(generation=None)
     assert not nodes.asked
 
 
-def test_a_second_signal_does_not_wait_for_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hard_stop_interrupts_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_collection, "MOST_S", 600.0)
     started_s = time.monotonic()
     Nodes(tmp_path).bring(hurry=True)
     assert time.monotonic() - started_s < 60
 
 
-def test_what_finds_no_room_stays_where_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_over_the_size_limit_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_collection, "MOST_S", 0.5)
     monkeypatch.setattr(log_collection, "MOST_BYTES", len("evidence-files 4") + 4)
     nodes = Nodes(tmp_path)

@@ -1,4 +1,4 @@
-"""When no rank moves, the controller finds out who is waited for; while steps go on it asks nobody."""
+"""Stall diagnosis and incident diagnostics: finding the rank that the others are waiting for."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def stand(rank: int, entered: int, phase: str = "STEP") -> dict[str, Any]:
 
 
 class Nodes:
-    """Two nodes that answer; what they were asked is kept."""
+    """Two fake nodes that record the requests they receive."""
 
     def __init__(self, *stands: dict[str, Any]) -> None:
         self.asked: list[tuple[str, str, Mapping[str, Any]]] = []
@@ -86,7 +86,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "PACE_FACTOR", 1.0)
 
 
-def test_the_node_of_the_rank_that_is_waited_for_hears_of_it() -> None:
+def test_node_of_the_missing_rank_is_notified() -> None:
     async def story() -> None:
         nodes, said = Nodes(stand(0, 5), stand(1, 5), stand(2, 4)), []
         watch = Standstill(
@@ -101,7 +101,7 @@ def test_the_node_of_the_rank_that_is_waited_for_hears_of_it() -> None:
     play(story)
 
 
-def test_nobody_is_asked_while_steps_go_on_nor_told_when_nobody_is_missing() -> None:
+def test_no_requests_during_progress_and_no_notice_without_a_missing_rank() -> None:
     async def story() -> None:
         nodes = Nodes(stand(0, 5), stand(1, 5), stand(2, 5))
         watch = Standstill(ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], say=lambda *_: None)
@@ -117,20 +117,20 @@ def test_nobody_is_asked_while_steps_go_on_nor_told_when_nobody_is_missing() -> 
     play(story)
 
 
-def test_a_slow_job_is_given_its_own_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stall_threshold_scales_with_step_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "PACE_FACTOR", 4.0)
     watch = Standstill(ask_all=Nodes().ask_all, nodes=list, say=lambda *_: None)
     watch._intervals.append(40.0)
     assert watch.patience_s() == 160.0
 
 
-def test_one_long_step_does_not_delay_a_short_hang_timeout() -> None:
+def test_hang_timeout_caps_the_stall_threshold() -> None:
     watch = Standstill(ask_all=Nodes().ask_all, nodes=list, say=lambda *_: None, hang_timeout_s=8.0)
     watch._intervals.append(40.0)
     assert watch.patience_s() == 8.0
 
 
-def test_an_inquiry_names_who_stood_outside_and_which_node_gave_nothing() -> None:
+def test_note_names_the_missing_rank_and_the_unresponsive_node() -> None:
     async def story() -> None:
         nodes, notes = Nodes(stand(0, 5), stand(1, 4)), []
         inquiries = Inquiries(
@@ -150,7 +150,7 @@ def test_an_inquiry_names_who_stood_outside_and_which_node_gave_nothing() -> Non
     play(story)
 
 
-def test_a_planned_move_is_inquired_into_only_when_somebody_dies_in_it() -> None:
+def test_migration_is_investigated_only_if_a_worker_dies() -> None:
     async def story() -> None:
         nodes, notes = Nodes(stand(0, 5), stand(1, 4)), []
         inquiries = Inquiries(
@@ -176,7 +176,7 @@ def test_a_planned_move_is_inquired_into_only_when_somebody_dies_in_it() -> None
     play(story)
 
 
-def test_the_next_controller_looks_into_an_open_incident_once_the_agents_are_back() -> None:
+def test_resumed_controller_investigates_an_open_incident_after_agents_reconnect() -> None:
     async def story() -> None:
         nodes, notes, connected = Nodes(stand(0, 5), stand(1, 4)), [], ["b"]
         opened = ("incident", {"number": 2, "reason": "r"})
@@ -196,7 +196,7 @@ def test_the_next_controller_looks_into_an_open_incident_once_the_agents_are_bac
             later.resume(*entry)
         later.take_up()
         await asyncio.sleep(0.2)
-        assert not nodes.asked, "nobody is there yet who saw it"
+        assert not nodes.asked, "node a has not reconnected yet"
         connected.append("a")
         later.wrote("incident_phase", opened[1])
         later.wrote("incident_closed", opened[1])
@@ -211,12 +211,12 @@ def test_the_next_controller_looks_into_an_open_incident_once_the_agents_are_bac
         for entry in [*ledger, ("note", notes[0])]:
             known.resume(*entry)
         known.take_up()
-        assert not known._tasks, "its evidence is in the ledger"
+        assert not known._tasks, "the diagnostics are already in the ledger"
 
     play(story)
 
 
-def test_a_job_that_ends_with_an_incident_still_asks_and_waits_a_bounded_time() -> None:
+def test_collection_at_job_end_finishes_or_times_out() -> None:
     async def story() -> None:
         nodes, notes = Nodes(stand(0, 5), stand(1, 5)), []
         inquiries = Inquiries(

@@ -1,8 +1,8 @@
-/* A libnvidia-ml.so.1 whose GPUs are as a file says: lines "name number", read anew at each call.
+/* A fake libnvidia-ml.so.1 that reads GPU state from a file of "name number" lines on every call.
 
-   FAKE_NVML names the file. "gpus N": how many; "N.name": of GPU N; what is not there is not supported.
-   "N.lost 1": the GPU answers nothing any more, and neither does an event set that holds it. "N.uuid M": GPU-M; "N.bus B":
-   its PCI bus. "event.I": the I-th event, as gpu * 10000000000 + type * 100000 + data. */
+   FAKE_NVML is the file's path. "gpus N" sets the GPU count, and "N.name" a value of GPU N; missing values are unsupported.
+   "N.lost 1" makes all calls on the GPU fail, and on any event set that contains it. "N.uuid M" sets the UUID to GPU-M,
+   and "N.bus B" the PCI bus. "event.I" is the I-th event, encoded as gpu * 10000000000 + type * 100000 + data. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -11,8 +11,8 @@ enum { SUCCESS = 0, NOT_SUPPORTED = 3, TIMEOUT = 10, LOST = 15 };
 
 typedef unsigned long long u64;
 
-static int told; /* events given already */
-static unsigned heard; /* bits of the GPUs whose events are given */
+static int delivered; /* events already delivered */
+static unsigned registered; /* bitmask of the GPUs registered for events */
 
 static int find(const char *name, long long *value)
 {
@@ -146,7 +146,7 @@ int nvmlDeviceGetComputeRunningProcesses_v3(void *handle, unsigned *count, Proce
     if (status || !pid)
         return *count = 0, status == LOST ? LOST : SUCCESS;
     if (*count == 0)
-        return *count = 1, 7; /* more room is needed */
+        return *count = 1, 7; /* NVML_ERROR_INSUFFICIENT_SIZE */
     *count = 1;
     *out = (Process){(unsigned)pid, 1 << 20, 0, 0};
     return SUCCESS;
@@ -174,7 +174,7 @@ int nvmlDeviceGetFieldValues(void *handle, int count, Field *fields)
 }
 
 int nvmlDeviceGetSupportedEventTypes(void *handle, u64 *out) { (void)handle; *out = 0x800b; return SUCCESS; }
-int nvmlEventSetCreate(void **set) { *set = &told; heard = 0; return SUCCESS; }
+int nvmlEventSetCreate(void **set) { *set = &delivered; registered = 0; return SUCCESS; }
 
 int nvmlDeviceRegisterEvents(void *handle, u64 types, void *set)
 {
@@ -182,7 +182,7 @@ int nvmlDeviceRegisterEvents(void *handle, u64 types, void *set)
     (void)set;
     if (of(handle, "lost", &value) == LOST)
         return LOST;
-    heard |= 1u << gpu_of(handle);
+    registered |= 1u << gpu_of(handle);
     return types & 0x8 ? SUCCESS : NOT_SUPPORTED;
 }
 
@@ -196,12 +196,12 @@ int nvmlEventSetWait_v2(void *set, Event *event, unsigned timeout_ms)
     char name[32];
     long long value = 0;
     for (long gpu = 0; gpu < 32; gpu++)
-        if (heard >> gpu & 1 && of((void *)(gpu + 1), "lost", &value) == LOST)
+        if (registered >> gpu & 1 && of((void *)(gpu + 1), "lost", &value) == LOST)
             return LOST;
-    snprintf(name, sizeof name, "event.%d", told);
+    snprintf(name, sizeof name, "event.%d", delivered);
     if (!find(name, &value))
         return TIMEOUT;
-    told++;
+    delivered++;
     event->device = (void *)(long)(value / 10000000000 + 1);
     event->type = (u64)(value / 100000 % 100000);
     event->data = (u64)(value % 100000);

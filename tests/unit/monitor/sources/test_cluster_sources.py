@@ -1,4 +1,4 @@
-"""Exporters, fabric adapters and schedulers as sources: each with what it reads, as it is written in the field."""
+"""The Prometheus, InfiniBand, Slurm and Kubernetes sources, with inputs in their real formats."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PLACE = Place("n0", 2)
 
 
 def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, Act]]:
-    """What the built-in policy does, with a rank on each of two slots."""
+    """Return the default policy's actions for a node with one rank on each of two slots."""
     book, found = PolicyBook(Policy()), []
     for index, signals in enumerate(polls):
         for one in signals:
@@ -48,7 +48,7 @@ def loud(signals: list[SignalSeen]) -> set[tuple[str, str]]:
 
 @contextmanager
 def served(text: dict[str, str], tls: TlsFiles | None = None, *, token: str = "") -> Iterator[str]:
-    """An HTTP server that answers GET with what `text` holds for the path, to whoever shows the token."""
+    """Run an HTTP server that answers GET with `text[path]`, and requires `token` if one is set."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -84,7 +84,7 @@ OF_GPU = (
 
 
 def exported(gpu: int, **values: float) -> str:
-    """DCGM's exporter about one GPU; counters as it types them."""
+    """Return the DCGM exporter's output for one GPU, with its metric types."""
     lines = []
     for name, value in values.items():
         kind = "counter" if name.endswith(("TOTAL", "COUNTER")) else "gauge"
@@ -95,13 +95,15 @@ def exported(gpu: int, **values: float) -> str:
     return "".join(lines)
 
 
-def test_dcgms_exporter_is_read_and_judged_like_the_driver_itself() -> None:
+def test_dcgm_metrics_trigger_the_same_rules_as_nvml() -> None:
     well = {
         "GPU_TEMP": 60, "SLOWDOWN_TEMP": 87, "MEMORY_TEMP": 70, "MEM_MAX_OP_TEMP": 95, "XID_ERRORS": 31,
         "ROW_REMAP_FAILURE": 0, "CLOCKS_EVENT_REASONS": 4, "PCIE_REPLAY_COUNTER": 3, "ECC_DBE_VOL_TOTAL": 1,
         "NVLINK_RECOVERY_ERROR_COUNT_TOTAL": 2, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 5, "SM_CLOCK": 1980,
     }  # fmt: skip
-    calm = {name: value for name, value in well.items() if name != "XID_ERRORS"}  # it never had one
+    calm = {
+        name: value for name, value in well.items() if name != "XID_ERRORS"
+    }  # this GPU has never had an Xid
     hot = well | {"GPU_TEMP": 88, "CLOCKS_EVENT_REASONS": 0x40, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 6}
     text: dict[str, str] = {}
     with served(text) as address:
@@ -111,12 +113,12 @@ def test_dcgms_exporter_is_read_and_judged_like_the_driver_itself() -> None:
         for one, two in ((well, calm), (hot, calm), (hot, calm | {"XID_ERRORS": 94}), (hot, well)):
             text["/metrics"] = exported(0, **one) + exported(1, **two) + exported(2, **hot)
             polls.append(list(made.poll(0.0)))
-    assert loud(polls[0]) == set()  # an old Xid and old errors are history
+    assert loud(polls[0]) == set()  # earlier Xids and error counts are ignored
     assert loud(polls[1]) == {("gpu0", "temperature"), ("gpu0", "clocks_thermal"), ("gpu0", "nvlink_errors")}
     links = {one.device: one.value for one in polls[1] if one.kind == "nvlink_errors"}
     assert links == {"gpu0": 8.0, "gpu1": 7.0, "gpu2": 8.0}
     assert [(one.code, one.slot) for one in polls[2] if one.kind == "xid"] == [(94, 1)]
-    assert {one.slot for one in polls[3] if one.device == "gpu2"} == {None}  # hot, and nobody's here
+    assert {one.slot for one in polls[3] if one.device == "gpu2"} == {None}  # hot, but not used by this job
     assert sorted(set(actions(polls[1:]))) == [
         ("clocks-heat", Act.MIGRATE),
         ("others", Act.ALERT),
@@ -126,7 +128,7 @@ def test_dcgms_exporter_is_read_and_judged_like_the_driver_itself() -> None:
     ]
 
 
-def test_any_exporters_metrics_become_signals_under_names_of_your_choice(tmp_path: Path) -> None:
+def test_custom_metrics_become_signals_of_the_configured_kind(tmp_path: Path) -> None:
     file = tmp_path / "node.prom"
     made = PrometheusSource(
         PLACE, str(file), {"node_edac_uncorrectable_errors_total": "edac", "fan_rpm": "fan"}
@@ -150,7 +152,7 @@ def test_any_exporters_metrics_become_signals_under_names_of_your_choice(tmp_pat
 # ---- InfiniBand -----------------------------------------------------------------------------------------
 
 
-def test_ports_that_flap_are_loud_and_one_that_was_never_up_is_not(tmp_path: Path) -> None:
+def test_flapping_port_warns_but_unused_port_does_not(tmp_path: Path) -> None:
     def write(port: str, state: str, **counters: int) -> None:
         (tmp_path / port / "counters").mkdir(parents=True, exist_ok=True)
         (tmp_path / port / "state").write_text(state + "\n")
@@ -173,7 +175,7 @@ def test_ports_that_flap_are_loud_and_one_that_was_never_up_is_not(tmp_path: Pat
         {("mlx5_0/1", "link_downed"), ("mlx5_0/1", "port_state")},
         {("mlx5_0/1", "symbol_error")},
     ]
-    assert actions(polls) == []  # once is not again and again
+    assert actions(polls) == []  # a single flap triggers no action
     write("mlx5_0/ports/1", "1: DOWN", link_downed=5)
     polls += [list(made.poll(30.0)) for _ in range(4)]
     assert actions(polls) == [("link-flaps", Act.DRAIN)]
@@ -184,7 +186,7 @@ def test_ports_that_flap_are_loud_and_one_that_was_never_up_is_not(tmp_path: Pat
 
 @pytest.fixture
 def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A command of that name which the test writes."""
+    """Put an empty scontrol script on PATH, for the test to fill in."""
     command = tmp_path / "bin" / "scontrol"
     command.parent.mkdir()
     command.touch(0o755)
@@ -192,14 +194,14 @@ def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return command
 
 
-def test_a_node_that_slurm_drains_is_emptied_and_the_reason_is_told(scontrol: Path) -> None:
+def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> None:
     made = SlurmSource(PLACE, "n17")
     polls = []
     for state in ("ALLOCATED", "MIXED+DRAIN", "DOWN*+NOT_RESPONDING", "IDLE+FAIL", "IDLE+PLANNED"):
         reason = (
             ""
             if state in ("ALLOCATED", "IDLE+PLANNED")
-            else " Reason=fan 2 stands still [root@2026-12-17T07:29:36]"
+            else " Reason=fan 2 failed [root@2026-12-17T07:29:36]"
         )
         scontrol.write_text(
             f'#!/bin/sh\n[ "$4" = n17 ] || exit 1\necho "NodeName=n17 CPUTot=2 State={state} Weight=1{reason}"\n'
@@ -208,26 +210,26 @@ def test_a_node_that_slurm_drains_is_emptied_and_the_reason_is_told(scontrol: Pa
         polls.append(list(made.poll(0.0)))
     assert [(one.severity, one.detail) for [one] in polls] == [
         ("info", "ALLOCATED"),
-        ("warn", "MIXED+DRAIN: fan 2 stands still"),
-        ("warn", "DOWN*+NOT_RESPONDING: fan 2 stands still"),
-        ("warn", "IDLE+FAIL: fan 2 stands still"),
+        ("warn", "MIXED+DRAIN: fan 2 failed"),
+        ("warn", "DOWN*+NOT_RESPONDING: fan 2 failed"),
+        ("warn", "IDLE+FAIL: fan 2 failed"),
         ("info", "IDLE+PLANNED"),
     ]
     assert actions(polls) == [("slurm-node", Act.DRAIN)]
 
 
-def test_a_slurm_that_hangs_has_a_deadline_and_one_that_knows_no_such_node_is_not_here(
+def test_scontrol_times_out_and_unknown_node_disables_the_source(
     scontrol: Path,
 ) -> None:
     made = SlurmSource(PLACE, "n17", timeout_s=0.05)
     scontrol.write_text("#!/bin/sh\nexec sleep 60\n")
     began_s = time.monotonic()
-    made.start()  # it may come back
+    made.start()  # a timeout at startup is not fatal
     with pytest.raises(TimeoutError, match="did not answer within"):
         list(made.poll(0.0))
     assert time.monotonic() - began_s < 5
     scontrol.write_text("#!/bin/sh\necho 'Node n17 not found' >&2\nexit 1\n")
-    with pytest.raises(NotHereError, match=r"a Slurm that knows n17 .Node n17 not found"):
+    with pytest.raises(NotHereError, match=r"a Slurm cluster that includes n17 .Node n17 not found"):
         SlurmSource(PLACE, "n17").start()
 
 
@@ -240,7 +242,7 @@ def node_object(*taints: str, **conditions: str) -> str:
     return json.dumps({"kind": "Node", "spec": spec if taints else {}, "status": {"conditions": found}})
 
 
-def test_a_cordoned_node_is_emptied_and_the_taints_that_it_always_has_are_not() -> None:
+def test_cordon_drains_the_node_but_permanent_taints_do_not() -> None:
     usual, cordon = "nvidia.com/gpu:NoSchedule", "node.kubernetes.io/unschedulable:NoSchedule"
     pressure = "node.kubernetes.io/memory-pressure:NoSchedule"
     text = {"/node": node_object(usual, Ready="True", MemoryPressure="False")}
@@ -259,9 +261,7 @@ def test_a_cordoned_node_is_emptied_and_the_taints_that_it_always_has_are_not() 
     assert ("kubernetes-node", Act.DRAIN) in actions(polls)
 
 
-def test_in_a_pod_the_node_is_read_with_the_pods_own_account(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_is_read_with_the_pods_service_account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NODE_NAME", "KUBERNETES_SERVICE_HOST"):
         monkeypatch.delenv(name, raising=False)
     authority = Authority(tmp_path / "authority")
@@ -269,7 +269,7 @@ def test_in_a_pod_the_node_is_read_with_the_pods_own_account(
     account.mkdir()
     (account / "token").write_text("a-token\n")
     (account / "ca.crt").write_bytes(authority.certificate.read_bytes())
-    with pytest.raises(NotHereError, match="a pod of Kubernetes"):
+    with pytest.raises(NotHereError, match="a Kubernetes pod"):
         KubernetesSource(PLACE, account=account).start()
     text = {"/api/v1/nodes/n17": node_object(Ready="True")}
     with served(text, authority.issue("api"), token="a-token") as address:
@@ -281,13 +281,13 @@ def test_in_a_pod_the_node_is_read_with_the_pods_own_account(
         made = KubernetesSource(PLACE, account=account)
         made.start()
         assert [(one.device, one.severity) for one in made.poll(0.0)] == [("Ready", "info")]
-        (account / "token").write_text("another")  # no right to read nodes
+        (account / "token").write_text("another")  # not authorized to read nodes
         with pytest.raises(NotHereError, match=r"permission to read the node n17 .*403"):
             KubernetesSource(PLACE, account=account).start()
 
 
-@pytest.mark.parametrize("made", [PrometheusSource(PLACE, ""), KubernetesSource(PLACE, "/none")])
-def test_what_was_not_set_up_is_quiet_and_what_is_not_there_yet_is_a_failure_to_read(made: Source) -> None:
+@pytest.mark.parametrize("health_source", [PrometheusSource(PLACE, ""), KubernetesSource(PLACE, "/none")])
+def test_unconfigured_source_is_unavailable_and_missing_file_fails_the_poll(made: Source) -> None:
     if isinstance(made, PrometheusSource):
         with pytest.raises(NotHereError, match="url or file"):
             made.start()

@@ -1,4 +1,4 @@
-"""The machine itself as a source, and the directory that a site's own checks drop reports into."""
+"""The host source, and the spool directory for site-specific checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keepstep.monitor.sources.host import HostSource
 from keepstep.monitor.sources.spool import MAX_FILE_BYTES, DroppedReports
 
 
-def test_the_host_tells_memory_disks_pressure_and_only_real_jumps_of_its_clock(tmp_path: Path) -> None:
+def test_host_reports_memory_disk_pressure_and_large_clock_jumps(tmp_path: Path) -> None:
     offsets = iter([100.0, 100.1, 103.1])
     pressure = tmp_path / "memory"
     pressure.write_text(
@@ -37,15 +37,13 @@ def test_the_host_tells_memory_disks_pressure_and_only_real_jumps_of_its_clock(t
     assert round(second["clock_jump"].value or 0, 6) == 3.0
 
 
-def test_a_full_disk_and_a_sensor_at_its_own_limit_are_loud(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_and_sensor_at_its_limit_warn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def sensor(label: str, current: float, critical: float | None) -> SimpleNamespace:
         return SimpleNamespace(label=label, current=current, high=50.0, critical=critical)
 
     sensors = {
         "coretemp": [sensor("Core 0", 101.0, 100.0), sensor("Core 1", 99.0, 100.0)],
-        "nvme": [sensor("", 90.0, None)],  # without a critical limit a temperature means nothing
+        "nvme": [sensor("", 90.0, None)],  # skipped, because it has no critical limit
     }
     shares = iter([94.0, 96.0, 99.5])
     monkeypatch.setattr(psutil, "sensors_temperatures", lambda: sensors)
@@ -64,12 +62,12 @@ def drop(folder: Path, name: str, body: object) -> None:
     (folder / f".{name}").rename(folder / f"{name}.json")
 
 
-def test_reports_are_taken_in_order_and_removed(tmp_path: Path) -> None:
+def test_reports_are_read_in_order_and_deleted(tmp_path: Path) -> None:
     folder = tmp_path / "health" / "n1"
     made = DroppedReports(Place("n1", slots=4), folder)
     made.start()
     assert folder.stat().st_mode & 0o077 == 0
-    drop(folder, "1", {"kind": "nhc", "gpu": 3, "severity": "critical", "detail": "fan 2 stands still"})
+    drop(folder, "1", {"kind": "nhc", "gpu": 3, "severity": "critical", "detail": "fan 2 failed"})
     drop(folder, "2", {"kind": "nhc", "gpu": 7, "value": 3})
     (folder / ".half").write_text('{"kind"')  # not renamed yet
     first, second = made.poll(0.0)
@@ -82,7 +80,7 @@ def test_reports_are_taken_in_order_and_removed(tmp_path: Path) -> None:
     assert list(made.poll(1.0)) == []
 
 
-def test_what_is_no_report_is_told_and_removed_and_holds_up_nothing(tmp_path: Path) -> None:
+def test_invalid_files_are_reported_and_deleted_without_blocking(tmp_path: Path) -> None:
     made = DroppedReports(Place("n1"), tmp_path)
     made.start()
     secret = tmp_path / "secret"
@@ -100,7 +98,7 @@ def test_what_is_no_report_is_told_and_removed_and_holds_up_nothing(tmp_path: Pa
     assert secret.exists() and [p.name for p in tmp_path.iterdir()] == ["secret"]
 
 
-def test_the_command_drops_a_report_without_a_controller(tmp_path: Path) -> None:
+def test_health_report_command_writes_to_the_spool_without_a_controller(tmp_path: Path) -> None:
     made = DroppedReports(Place("n1", slots=2), tmp_path)
     made.start()
     line = [

@@ -1,4 +1,4 @@
-"""The kernel's log as a source: Xid lines found among noise, through rotation, each once."""
+"""The kernel log source reports each Xid once, among other lines and across rotation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def add(log: Path, text: str) -> None:
         file.write(text)
 
 
-def test_an_xid_is_told_once_with_its_gpu_and_what_was_there_before_is_history(tmp_path: Path) -> None:
+def test_new_xid_is_reported_once_with_its_gpu(tmp_path: Path) -> None:
     made, log = source(tmp_path)
     assert list(made.poll(0.0)) == []
     add(log, "usb 1-1: new device\n" + XID + "\nNVRM: loading driver\nNVRM: Xid (PCI:bad): 79\n")
@@ -45,7 +45,7 @@ def test_an_xid_is_told_once_with_its_gpu_and_what_was_there_before_is_history(t
     made.close()
 
 
-def test_a_line_counts_when_it_is_whole(tmp_path: Path) -> None:
+def test_partial_line_is_held_until_complete(tmp_path: Path) -> None:
     made, log = source(tmp_path)
     add(log, XID[:70])
     assert list(made.poll(0.0)) == []
@@ -54,10 +54,10 @@ def test_a_line_counts_when_it_is_whole(tmp_path: Path) -> None:
     made.close()
 
 
-def test_rotation_loses_nothing_and_repeats_nothing(tmp_path: Path) -> None:
+def test_rotation_neither_loses_nor_repeats_lines(tmp_path: Path) -> None:
     made, log = source(tmp_path)
     add(log, XID.replace(": 79,", ": 13,") + "\n")
-    log.rename(tmp_path / "kern.log.1")  # written before anybody looked
+    log.rename(tmp_path / "kern.log.1")  # rotated before the line was read
     assert [(s.code, s.severity) for s in made.poll(0.0)] == [(13, "warn")]
     assert list(made.poll(1.0)) == []  # for a while there is no file
     log.write_text(XID.replace(": 79,", ": 94,") + "\n")
@@ -67,7 +67,7 @@ def test_rotation_loses_nothing_and_repeats_nothing(tmp_path: Path) -> None:
     made.close()
 
 
-def test_bytes_that_are_no_text_and_endless_lines_are_noise(tmp_path: Path) -> None:
+def test_binary_and_overlong_lines_are_tolerated(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"")
     lines = FileLines(log)
@@ -79,7 +79,7 @@ def test_bytes_that_are_no_text_and_endless_lines_are_noise(tmp_path: Path) -> N
     lines.close()
 
 
-def test_a_log_that_may_not_be_read_is_one_line(tmp_path: Path) -> None:
+def test_unreadable_log_makes_the_source_unavailable(tmp_path: Path) -> None:
     made = KernelSource(Place("n1"), tmp_path / "none")
     with pytest.raises(NotHereError, match=r"permission to read .*none"):
         made.start()
@@ -87,12 +87,12 @@ def test_a_log_that_may_not_be_read_is_one_line(tmp_path: Path) -> None:
 
 
 def decided(signal: SignalSeen) -> Decision | None:
-    """By the built-in policy, with a rank on each of the node's two slots."""
+    """Return the default policy's decision for a node with one rank on each of two slots."""
     ranks = (0, 1) if signal.slot is None else (signal.slot,)
     return PolicyBook(Policy()).judge(signal, Whereabouts(ranks=ranks, node_ranks=(0, 1)), 0.0)
 
 
-def test_a_strangers_gpu_costs_nothing_and_one_that_cannot_be_told_is_an_alert(tmp_path: Path) -> None:
+def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -> None:
     made, log = source(tmp_path)
     made._place = Place("n1", 2, ("0",))  # GPU 1 is not the job's
     add(log, XID + "\n" + XID.replace("3b:00", "18:00") + "\n" + XID.replace("3b:00", "99:00") + "\n")
@@ -101,18 +101,21 @@ def test_a_strangers_gpu_costs_nothing_and_one_that_cannot_be_told_is_an_alert(t
     assert decided(strangers) is None
     rebuilt, told = decided(ours), decided(unknown)
     assert rebuilt is not None and told is not None
-    assert (rebuilt.did, rebuilt.ranks) == (Act.REBUILD, (0, 1)) and ours.slot == 0  # 79 takes the node along
+    assert (rebuilt.did, rebuilt.ranks) == (
+        Act.REBUILD,
+        (0, 1),
+    ) and ours.slot == 0  # Xid 79 affects the whole node
     assert (told.did, told.ranks) == (Act.ALERT, ()) and "nobody can tell which slot" in told.refused
     made.close()
 
 
-def test_the_kernels_own_ring_is_read(tmp_path: Path) -> None:
+def test_kernel_ring_buffer_is_read(tmp_path: Path) -> None:
     made = KernelSource(Place("n1"))
     try:
         made.start()
         descriptor = os.open(KMSG, os.O_WRONLY)
     except (NotHereError, OSError) as error:
-        pytest.skip(f"this kernel's log may not be used: {error}")
+        pytest.skip(f"no access to the kernel log: {error}")
     with os.fdopen(descriptor, "wb", buffering=0) as ring:
         mark = f"a test of keepstep, {os.getpid()}"
         ring.write(b"nothing of interest\n")
@@ -123,7 +126,7 @@ def test_the_kernels_own_ring_is_read(tmp_path: Path) -> None:
     made.close()
 
 
-def test_machine_checks_and_an_xid_of_an_unknown_gpu(tmp_path: Path) -> None:
+def test_machine_check_and_xid_of_an_unknown_gpu_are_reported(tmp_path: Path) -> None:
     made, log = source(tmp_path)
     add(log, "mce: [Hardware Error]: Machine check events logged\nNVRM: Xid (PCI:00000000:99:00): 154, x\n")
     check, xid = made.poll(0.0)

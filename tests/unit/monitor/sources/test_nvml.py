@@ -1,4 +1,6 @@
-"""NVML through the real binding: nvidia-ml-py on a libnvidia-ml.so.1 of our own, whose GPUs are as a file says."""
+"""The NVML source with the real nvidia-ml-py binding and a fake libnvidia-ml.so.1 that reads GPU state from a
+file.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ from keepstep.core.policy.rules import Act, Policy
 from keepstep.monitor.sources.nvml import READ_S, NvmlSource
 
 HERE = Path(__file__).parent
-# In a process of its own: the binding keeps the library that it loaded first. One state a line in, signals out.
+# Runs in a subprocess, because the binding caches the first library it loads. Reads one state per line and
+# prints the signals.
 READER = f"""
 import dataclasses, json, os, sys
 from keepstep.core.devices import visible_devices
@@ -34,7 +37,7 @@ for line in sys.stdin:
         try:
             source.start()
         except NotHereError as error:
-            sys.exit(f"lacks {{error}}")
+            sys.exit(f"requires {{error}}")
     now_s += {READ_S}
     print(json.dumps([dataclasses.asdict(one) for one in source.poll(now_s)]), flush=True)
     if os.environ.get("CARDS"):
@@ -44,7 +47,7 @@ source.close()
 
 
 class Machine:
-    """GPUs as the test says, and what the source makes of them."""
+    """A subprocess that runs the source against GPU states set by the test."""
 
     def __init__(self, folder: Path, library: Path, **environment: str) -> None:
         self.process = subprocess.Popen(
@@ -73,7 +76,7 @@ class Machine:
 
 
 def gpu(number: int, **state: int) -> dict[str, int]:
-    """The lines about one GPU."""
+    """Return the state entries for one GPU."""
     return {f"{number}_at_{name}": value for name, value in state.items()}
 
 
@@ -89,7 +92,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def compile_library(path: Path) -> None:
-    """The driver's library, of our own."""
+    """Compile the fake NVML library."""
     line = ["cc", "-shared", "-fPIC", "-w", "-o", str(path), str(HERE / "fake_nvml.c")]
     subprocess.run(line, check=True, timeout=60)
 
@@ -107,7 +110,7 @@ def shown(signals: list[SignalSeen], device: str) -> dict[str, tuple[Any, ...]]:
 
 
 def actions(readings: list[list[SignalSeen]]) -> list[tuple[str, Act]]:
-    """What the built-in policy does, with a rank on each of the two slots."""
+    """Return the default policy's actions for a node with one rank on each of two slots."""
     book = PolicyBook(Policy())
     found = []
     for index, signals in enumerate(readings):
@@ -138,7 +141,7 @@ WELL = {
 }
 
 
-def test_a_sound_gpu_is_shown_and_nothing_about_it_is_loud(machine: Machine) -> None:
+def test_healthy_gpu_reports_only_info(machine: Machine) -> None:
     for _ in range(2):
         signals = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
     assert {one.severity for one in signals} == {"info"}
@@ -149,20 +152,20 @@ def test_a_sound_gpu_is_shown_and_nothing_about_it_is_loud(machine: Machine) -> 
     assert shown(signals, "gpu1")["temperature"] == ("info", 60.0, 87.0)
     assert shown(signals, "gpu1/memory")["temperature"] == ("info", 70.0, 95.0)
     assert shown(signals, "gpu1")["memory_used"] == ("info", 0.93, None)
-    assert shown(signals, "gpu1")["nvlink_errors"] == ("info", 6.0, None)  # of two links
+    assert shown(signals, "gpu1")["nvlink_errors"] == ("info", 6.0, None)  # summed over two links
     assert actions([signals] * 8) == []
 
 
-def test_what_a_device_does_not_support_is_left_out(machine: Machine) -> None:
+def test_unsupported_readings_are_skipped(machine: Machine) -> None:
     signals = machine.read(gpus=1, **gpu(0, temperature=50))
     assert {one.kind: one.limit for one in signals} == {"temperature": None}
 
 
-def test_heat_is_judged_by_the_devices_own_limit_or_its_margin_and_moves_the_rank_once_it_lasts(
+def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
     machine: Machine,
 ) -> None:
     hot = WELL | {"temperature": 88}
-    far = {"temperature": 88, "margin": 10}  # knows no limit, only how far it is
+    far = {"temperature": 88, "margin": 10}  # reports only a margin, no limit
     readings = [machine.read(gpus=2, **gpu(0, **hot), **gpu(1, **far)) for _ in range(4)]
     assert shown(readings[0], "gpu0")["temperature"] == ("warn", 88.0, 87.0)
     assert shown(readings[0], "gpu1")["temperature"] == ("info", 88.0, 98.0)
@@ -182,14 +185,14 @@ def test_heat_is_judged_by_the_devices_own_limit_or_its_margin_and_moves_the_ran
         ({"clocks": 0x20}, "clocks_thermal", "clocks-heat"),
     ],
 )
-def test_a_sick_gpus_rank_is_moved(machine: Machine, state: dict[str, int], kind: str, rule: str) -> None:
+def test_unhealthy_gpu_migrates_its_rank(machine: Machine, state: dict[str, int], kind: str, rule: str) -> None:
     readings = [machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **(WELL | state))) for _ in range(4)]
     assert shown(readings[-1], "gpu1")[kind][1] == 1.0
     assert actions(readings) == [(rule, Act.MIGRATE)]
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "much"),
+    ("name", "kind", "increase"),
     [
         ("ecc_volatile", "ecc_volatile", 1),
         ("ecc_aggregate", "ecc_aggregate", 1),
@@ -198,7 +201,7 @@ def test_a_sick_gpus_rank_is_moved(machine: Machine, state: dict[str, int], kind
         ("replays", "pcie_replays", 100),
     ],
 )
-def test_a_counter_is_loud_when_it_rises(machine: Machine, name: str, kind: str, much: int) -> None:
+def test_counter_warns_when_it_increases(machine: Machine, name: str, kind: str, much: int) -> None:
     before = machine.read(gpus=1, **gpu(0, **WELL))
     risen = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
     still = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
@@ -206,7 +209,7 @@ def test_a_counter_is_loud_when_it_rises(machine: Machine, name: str, kind: str,
     assert actions([before, risen, still]) == [("others", Act.ALERT)]
 
 
-def test_xids_are_told_as_the_driver_has_them(machine: Machine) -> None:
+def test_driver_events_are_reported_as_xids(machine: Machine) -> None:
     well = {"gpus": 2, **gpu(0, **WELL), **gpu(1, **WELL)}
     machine.read(**well)
     events = {**event(0, 1, 0x8, 79), **event(1, 0, 0x2, 0), **event(2, 0, 0x8, 13)}
@@ -231,7 +234,7 @@ def test_xids_are_told_as_the_driver_has_them(machine: Machine) -> None:
     ]
 
 
-def test_a_gpu_that_is_lost_has_vanished_and_the_others_are_read_on(machine: Machine) -> None:
+def test_lost_gpu_is_reported_as_vanished_and_others_are_still_read(machine: Machine) -> None:
     machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
     signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL))
     assert shown(signals, "gpu0") == {"vanished": ("critical", None, None)}
@@ -239,7 +242,7 @@ def test_a_gpu_that_is_lost_has_vanished_and_the_others_are_read_on(machine: Mac
     assert actions([signals]) == [("device-vanished", Act.REBUILD)]
 
 
-def test_a_lost_gpu_does_not_silence_the_others(machine: Machine) -> None:
+def test_lost_gpu_does_not_block_events_from_others(machine: Machine) -> None:
     machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
     signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(0, 1, 0x8, 94))
     assert [(one.code, one.slot) for one in signals if one.kind == "xid"] == [(94, 1)]
@@ -257,7 +260,7 @@ def test_a_lost_gpu_does_not_silence_the_others(machine: Machine) -> None:
         ({"VISIBLE": "GPU-70,GPU-71"}, 1),
     ],
 )
-def test_a_sick_gpu_counts_for_the_slot_that_uses_it_and_for_no_other(
+def test_signals_are_attributed_only_to_the_slot_that_uses_the_gpu(
     tmp_path: Path, library: Path, settings: dict[str, str], slot: int | None
 ) -> None:
     machine = Machine(tmp_path, library, **settings)
@@ -276,7 +279,7 @@ def test_a_sick_gpu_counts_for_the_slot_that_uses_it_and_for_no_other(
         assert {name for name, _ in actions(readings)} == {"xid-lost", "row-remap-failed", "temperature"}
 
 
-def test_the_driver_tells_address_and_order_of_the_gpus(tmp_path: Path, library: Path) -> None:
+def test_cards_come_from_the_driver_with_address_and_order(tmp_path: Path, library: Path) -> None:
     machine = Machine(tmp_path, library, CARDS="1")
     try:
         machine.read(gpus=2, **gpu(0, bus=0x18, uuid=70), **gpu(1, bus=0x3B, uuid=71))
@@ -291,10 +294,10 @@ def test_the_driver_tells_address_and_order_of_the_gpus(tmp_path: Path, library:
 
 
 @pytest.mark.parametrize(
-    ("gpus", "there", "says"),
-    [(0, True, "lacks an NVIDIA GPU"), (1, False, "lacks NVIDIA's driver (NVML Shared Library Not Found)")],
+    ("gpus", "has_driver", "expected"),
+    [(0, True, "requires an NVIDIA GPU"), (1, False, "requires the NVIDIA driver (NVML Shared Library Not Found)")],
 )
-def test_without_a_driver_or_a_gpu_there_is_one_quiet_line(
+def test_missing_driver_or_gpu_is_reported_in_one_line(
     tmp_path: Path, library: Path, gpus: int, there: bool, says: str
 ) -> None:
     machine = Machine(tmp_path, library if there else tmp_path)
