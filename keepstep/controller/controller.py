@@ -17,23 +17,23 @@ from typing import Any, Protocol
 
 from starlette.websockets import WebSocket
 
-from keepstep.controller.agents import connection as wire_side
+from keepstep.controller.agents import connection as agent_connection
 from keepstep.controller.agents.admission import Admission
-from keepstep.controller.agents.batching import Joining
+from keepstep.controller.agents.batching import ReportBatcher
 from keepstep.controller.agents.broadcast import Announcer
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.controller.agents.heartbeats import Heartbeats
 from keepstep.controller.agents.rpc import UnknownNodeError, ask_all
-from keepstep.controller.diagnostics.bandwidth import link_measured
-from keepstep.controller.diagnostics.incidents import Inquiries
-from keepstep.controller.diagnostics.log_collection import Bringing
-from keepstep.controller.diagnostics.stalls import Standstill
-from keepstep.controller.failover import Deputies, Succession, Superseded
-from keepstep.controller.health import HealthDesk
-from keepstep.controller.metrics import JobMetrics, Meter
-from keepstep.controller.persistence import Bookkeeping
+from keepstep.controller.diagnostics.bandwidth import run_link_measurement
+from keepstep.controller.diagnostics.incidents import IncidentCollector
+from keepstep.controller.diagnostics.log_collection import LogCollector
+from keepstep.controller.diagnostics.stalls import StallDetector
+from keepstep.controller.failover import Replicator, Succession, SupersededError
+from keepstep.controller.health import HealthMonitor
+from keepstep.controller.metrics import EventCounters, JobMetrics
+from keepstep.controller.persistence import LedgerWriter
 from keepstep.controller.preemption import Lending
-from keepstep.controller.shutdown import BROKEN, Farewell, last_words
+from keepstep.controller.shutdown import INTERNAL_ERROR_END, ShutdownCoordinator, crash_message
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
@@ -69,7 +69,7 @@ class Machine(Protocol):
 ACCEPT_S = 20.0  # allows for a slow ledger disk
 
 
-class Asked:
+class PendingRequests:
     """Delays API responses until the request is persisted. An earlier response could be lost in a controller
     crash.
     """
@@ -77,7 +77,7 @@ class Asked:
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Event] = {}
 
-    async def carried_out(self, event: Request, put: Callable[[Request], None]) -> str | None:
+    async def submit(self, event: Request, put: Callable[[Request], None]) -> str | None:
         """Queue a request and wait until it is processed. Return an error message on timeout."""
         done = self._waiting[id(event)] = asyncio.Event()
         put(event)
@@ -92,7 +92,7 @@ class Asked:
             del self._waiting[id(event)]
         return None
 
-    def over(self, event: object) -> None:
+    def on_processed(self, event: object) -> None:
         """Wake the caller that waits for this event, if there is one."""
         if (done := self._waiting.get(id(event))) is not None:
             done.set()
@@ -102,7 +102,7 @@ log = logging.getLogger("keepstep.controller")
 
 MAX_WAITING_EVENTS = 10_000
 YIELD_AFTER = 32  # consecutive events
-INQUIRY_TIMEOUT_S = 4.0
+DIAGNOSTICS_TIMEOUT_S = 4.0
 SUPERSEDED = 75  # EX_TEMPFAIL in sysexits.h
 
 
@@ -132,45 +132,46 @@ class Controller:
         self.token = token
         self.spec = spec
         self.incidents = IncidentBook()
-        self.health = HealthDesk(policy or Policy(), partial(machine.snapshot, 0), self._put)
+        self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
         self._machine, self._ledger, self._say = machine, ledger, say
         self._outlived, self._abandoned = outlived, False
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
-        self._in_a_row = 0
-        self._own_events: collections.deque[evt.Event] = (
-            collections.deque()
-        )  # raised by the event loop task itself
+        self._consecutive = 0
+        # Raised by the event loop task itself.
+        self._internal_events: collections.deque[evt.Event] = collections.deque()
         self._links: dict[str, AgentLink] = {}
         self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
-        self._asked = Asked()
+        self._requests = PendingRequests()
         self._places: dict[int, tuple[str, int]] = {}  # worker -> node, slot
         self._admission = Admission(spec.world_size, self._places, say)
         self._announcer = Announcer()
-        self._joining = Joining(self._events, lambda: len(self._links))
-        self._meter = Meter()
+        self._batcher = ReportBatcher(self._events, lambda: len(self._links))
+        self._counters = EventCounters()
         self.metrics = JobMetrics(
             job=spec.job,
             mode=spec.mode,
-            meter=self._meter,
+            counters=self._counters,
             ledger=ledger,
-            picture=partial(machine.snapshot, 0),
+            snapshot=partial(machine.snapshot, 0),
             incidents=self.incidents.all,
-            agents=self._agents,
+            agents=self._agent_counts,
         )
         self._end: act.EndJob | None = None
         self.lending: Lending | None = None  # set if preemption is configured
         self._measurements: set[asyncio.Task[None]] = set()
-        self._farewell = Farewell(self._links, machine.away)
+        self._shutdown = ShutdownCoordinator(self._links, machine.away)
         self._ask_all = partial(ask_all, self._links)
-        self.deputies = Deputies(
+        self.deputies = Replicator(
             ledger, self._ask_all, succession, links=self._links, note=self.note, say=say
         )
-        self._books = Bookkeeping(
-            ledger, self.incidents, self._meter, self.deputies, say, self._ledger_failed
+        self._writer = LedgerWriter(
+            ledger, self.incidents, self._counters, self.deputies, say, self._ledger_failed
         )
-        self._bringing = Bringing(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
-        self._inquiries = Inquiries(ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, say=say)
-        self._standstill = Standstill(
+        self._log_collector = LogCollector(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
+        self._incident_collector = IncidentCollector(
+            ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, say=say
+        )
+        self._stall_detector = StallDetector(
             ask_all=self._ask_all,
             nodes=lambda: self.nodes,
             say=say,
@@ -179,14 +180,14 @@ class Controller:
         )
         entries = ledger.entries()
         for entry in entries:
-            self._recall(entry.kind, entry.value(), entry.time_s)
+            self._replay_entry(entry.kind, entry.value(), entry.time_s)
         self._resumed = bool(entries)
         self._started_s = entries[0].time_s if entries else time.time()
 
-    def _recall(self, kind: str, body: Mapping[str, Any], time_s: float) -> None:
+    def _replay_entry(self, kind: str, body: Mapping[str, Any], time_s: float) -> None:
         """Replay one ledger entry written by a previous controller."""
         self.incidents.add(kind, body, time_s)
-        self._inquiries.resume(kind, body)
+        self._incident_collector.resume(kind, body)
         if kind == "note" and body.get("about") == "worker":
             self._places[int(body["worker"])] = (str(body["node"]), int(body["slot"]))
 
@@ -196,15 +197,15 @@ class Controller:
         """Return the job status (see `live_status`). If `most` is set, list at most that many ranks, outliers
         first.
         """
-        picture = self._machine.snapshot(most)
-        shown = live_status(picture, self.incidents, mode=self.spec.mode, started_s=self._started_s)
-        return {**shown, "deputies": list(self.deputies.council.deputies)}
+        snapshot = self._machine.snapshot(most)
+        status = live_status(snapshot, self.incidents, mode=self.spec.mode, started_s=self._started_s)
+        return {**status, "deputies": list(self.deputies.council.deputies)}
 
     def replicas(self) -> dict[str, Any]:
         """Return the number and location of live replicas for each part of the state."""
         return {"job": self.spec.job, **self._machine.replicas()}
 
-    def _agents(self) -> tuple[int, int]:
+    def _agent_counts(self) -> tuple[int, int]:
         """Return the number of connected agents and the total count of late heartbeats."""
         return len(self.nodes), sum(link.late for link in self._links.values())
 
@@ -217,7 +218,7 @@ class Controller:
         `StopRequested`.
         """
         if hard:
-            self._farewell.hard.set()
+            self._shutdown.hard.set()
         if self._end is not None:
             return
         self.deputies.release()
@@ -225,7 +226,7 @@ class Controller:
 
     async def request(self, event: Request) -> str | None:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""
-        return self._machine.refusal(event) or await self._asked.carried_out(event, self._put)
+        return self._machine.refusal(event) or await self._requests.submit(event, self._put)
 
     def report(self, event: PreemptionEvent) -> None:
         """Queue the result of a preemption action."""
@@ -251,75 +252,84 @@ class Controller:
 
     async def serve_agent(self, socket: WebSocket) -> None:
         """Handle one agent's WebSocket connection to `/agent`."""
-        hello = await wire_side.greet(socket, self.token)
+        hello = await agent_connection.authenticate(socket, self.token)
         if hello is None:
             return
-        if self._end is None and not await self._admission.admits(hello, self._links.get(hello.node), socket):
+        if self._end is None and not await self._admission.admit(hello, self._links.get(hello.node), socket):
             return
-        too_late = self._abandoned or hello.node not in self._farewell.awaited()
+        too_late = self._abandoned or hello.node not in self._shutdown.awaited()
         if self._end is not None and too_late:  # the job may have ended during admission
-            await wire_side.refuse(socket, *(wire_side.LATER if self._abandoned else wire_side.OVER))
+            await agent_connection.close_with_reason(
+                socket,
+                *(agent_connection.CLOSE_TRY_LATER if self._abandoned else agent_connection.CLOSE_JOB_ENDED),
+            )
             return
         link = self._admit(hello)
-        self.deputies.met(hello, socket.scope)
+        self.deputies.on_agent_joined(hello, socket.scope)
         connection = link.connection
-        left: str | None = None
+        leave_reason: str | None = None
         try:
-            await self._events.put(wire_side.joined(hello))
-            left = await wire_side.converse(socket, link, self._heartbeats.welcome(link), self._hear)
+            await self._events.put(agent_connection.joined_event(hello))
+            leave_reason = await agent_connection.serve_connection(
+                socket, link, self._heartbeats.welcome(link), self._on_agent_event
+            )
         finally:
             if link.connection == connection:  # otherwise a newer connection has replaced it
-                self._left(link, left)
+                self._on_disconnected(link, leave_reason)
 
     # ---- event loop -------------------------------------------------------------------------------
 
     async def run(self) -> int:
         """Step the state machine until the job ends, then shut down the agents. Return the exit code."""
-        tasks = [asyncio.create_task(one.run()) for one in (self._heartbeats, self.deputies)]
+        tasks = [asyncio.create_task(item.run()) for item in (self._heartbeats, self.deputies)]
         try:
             if self._resumed:
-                self._inquiries.take_up()
+                self._incident_collector.collect_inherited()
                 await self._step(evt.Ticked())
             while self._end is None:
                 event = await self._next_event()
                 if isinstance(event, act.Persist):
-                    await self._books.write([event])  # a controller note, which bypasses the state machine
+                    await self._writer.write([event])  # a controller note, which bypasses the state machine
                 else:
                     await self._step(event)
             return self._end.exit_code
-        except Superseded as reason:
+        except SupersededError as reason:
             self._end, self._abandoned = act.EndJob(exit_code=SUPERSEDED, reason=str(reason)), True
             self._say(f"{reason}: this controller is exiting", "error")
-            self._farewell.hard.set()
+            self._shutdown.hard.set()
             return SUPERSEDED
         except Exception:
             log.exception("internal error in the controller")
-            self._end, self._abandoned = BROKEN, self._outlived
-            self._say(last_words(self._outlived), "error")
+            self._end, self._abandoned = INTERNAL_ERROR_END, self._outlived
+            self._say(crash_message(self._outlived), "error")
             if not self._outlived:
-                self.incidents.ended({"exit_code": BROKEN.exit_code, "reason": BROKEN.reason})
-            self._farewell.hard.set()
-            return BROKEN.exit_code
+                self.incidents.ended(
+                    {"exit_code": INTERNAL_ERROR_END.exit_code, "reason": INTERNAL_ERROR_END.reason}
+                )
+            self._shutdown.hard.set()
+            return INTERNAL_ERROR_END.exit_code
         finally:
-            self._standstill.close()
+            self._stall_detector.close()
             self.deputies.release()
             for task in tasks:
                 task.cancel()
-            await self._finish_inquiries()
+            await self._finish_diagnostics()
             if not self._abandoned:
-                await self._farewell.see_off(self._end)
+                await self._shutdown.stop_agents(self._end)
                 if self.lending is not None:
-                    await self.lending.give_back(self._machine.to_give_back(), self._say, self._books.write)
+                    await self.lending.return_machines(
+                        self._machine.to_give_back(), self._say, self._writer.write
+                    )
             for task in self._measurements:
                 task.cancel()
-            self._books.close()
+            self._writer.close()
 
     async def _next_event(self) -> evt.Event | act.Persist:
-        if self._own_events:
-            return self._own_events.popleft()
+        if self._internal_events:
+            return self._internal_events.popleft()
         if not self._events.empty():  # the state machine checks its deadlines on every event
-            self._in_a_row += 1
-            if self._in_a_row % YIELD_AFTER == 0:
+            self._consecutive += 1
+            if self._consecutive % YIELD_AFTER == 0:
                 await asyncio.sleep(0)  # let the network tasks run
             return self._events.get_nowait()
         now_s = time.monotonic()
@@ -339,25 +349,25 @@ class Controller:
             self._links[event.node].muted = False
         now_s = time.monotonic()
         actions = self._machine.step(event, now_s)
-        self._meter.saw(event, actions, now_s)
-        self._standstill.saw(event)
-        await self._carry_out(actions)
-        self._asked.over(event)
+        self._counters.on_event(event, actions, now_s)
+        self._stall_detector.on_event(event)
+        await self._execute_all(actions)
+        self._requests.on_processed(event)
 
-    async def _carry_out(self, actions: Sequence[act.Action]) -> None:
+    async def _execute_all(self, actions: Sequence[act.Action]) -> None:
         """Execute actions in order. Consecutive ledger entries are written in one transaction."""
         entries: list[act.Persist] = []
         for action in actions:
             if isinstance(action, act.Persist):
                 entries.append(action)
-                self._inquiries.wrote(action.kind, action.body)
+                self._incident_collector.on_written(action.kind, action.body)
                 continue
-            await self._books.write(entries)
+            await self._writer.write(entries)
             entries = []
-            self._do(action)
-        await self._books.write(entries)
+            self._execute(action)
+        await self._writer.write(entries)
 
-    def _do(self, action: act.Action) -> None:
+    def _execute(self, action: act.Action) -> None:
         match action:
             case act.StartWorker():
                 self._places[action.worker] = (action.node, action.slot)
@@ -374,13 +384,13 @@ class Controller:
                 task.add_done_callback(self._measurements.discard)
             case act.FindPreemptible() | act.PreemptMachine() | act.ReturnMachine():
                 assert self.lending is not None
-                self.lending.carry_out(action)
+                self.lending.execute(action)
             case _ if isinstance(action, (act.StandBy, act.KillWorker, *act.FOR_ONE_WORKER)):
                 self._send(self._places.get(action.worker, ("", -1))[0], action)
             case act.Announce() | act.AnnounceTo():
-                self._admission.told(action)
-                told = action if isinstance(action, act.Announce) else action.announce
-                self.deputies.announced(told.generation, self._places)
+                self._admission.on_announced(action)
+                announce = action if isinstance(action, act.Announce) else action.announce
+                self.deputies.announced(announce.generation, self._places)
                 for link, data in self._announcer.bytes_for(self._links, action):
                     self._send(link.node, data)
             case act.SetProtected() if action.node:
@@ -398,49 +408,49 @@ class Controller:
     # ---- the ledger -------------------------------------------------------------------------------
 
     def _ledger_failed(self, reason: str) -> None:
-        self._own_events.append(evt.PersistFailed(reason=reason))
+        self._internal_events.append(evt.PersistFailed(reason=reason))
 
     def note(self, body: dict[str, Any]) -> None:
         """Queue a ledger note, to be written between two steps of the state machine."""
         self._put(act.Persist(kind="note", body=body))
 
-    async def _finish_inquiries(self) -> None:
+    async def _finish_diagnostics(self) -> None:
         """Finish collecting diagnostics and logs while the agents are still connected."""
-        if not self._farewell.hard.is_set():
-            await self._inquiries.finish(INQUIRY_TIMEOUT_S)
-        left = [self._events.get_nowait() for _ in range(self._events.qsize())]
-        await self._books.write([entry for entry in left if isinstance(entry, act.Persist)])
-        await self._bringing.bring(self.nodes, self.incidents.all(), self._places, self._farewell.hard)
+        if not self._shutdown.hard.is_set():
+            await self._incident_collector.finish(DIAGNOSTICS_TIMEOUT_S)
+        remaining = [self._events.get_nowait() for _ in range(self._events.qsize())]
+        await self._writer.write([entry for entry in remaining if isinstance(entry, act.Persist)])
+        await self._log_collector.collect(self.nodes, self.incidents.all(), self._places, self._shutdown.hard)
 
     async def _measure(self, action: act.MeasureLink) -> None:
         """Measure the link from a spare's node to another node, and queue the result as an event."""
-        await self._events.put(await link_measured(self, action))
+        await self._events.put(await run_link_measurement(self, action))
 
     # ---- agents -----------------------------------------------------------------------------------
 
-    async def _hear(self, link: AgentLink, event: evt.Event | HealthSeen) -> None:
+    async def _on_agent_event(self, link: AgentLink, event: evt.Event | HealthSeen) -> None:
         self._admission.check(link.node, event)
-        events = self.health.hear(link.node, event) if isinstance(event, HealthSeen) else [event]
-        for one in events:
-            await self._joining.pass_on(one)
+        events = self.health.on_report(link.node, event) if isinstance(event, HealthSeen) else [event]
+        for item in events:
+            await self._batcher.submit(item)
 
     def _admit(self, hello: AgentHello) -> AgentLink:
         for worker in hello.workers:
             self._places.setdefault(worker, (hello.node, -1))
         link = self._links.setdefault(hello.node, AgentLink(hello.node))
         link.pid = hello.pid
-        link.forget_unsent()  # the state machine resends what is needed when it processes AgentJoined
-        self._farewell.came(hello.node)
+        link.reset_for_new_connection()  # the state machine resends what is needed when it processes AgentJoined
+        self._shutdown.on_connected(hello.node)
         return link
 
-    def _left(self, link: AgentLink, farewell: str | None) -> None:
+    def _on_disconnected(self, link: AgentLink, leave_reason: str | None) -> None:
         """Handle a closed connection. The agent gets time to reconnect, unless it said that it is leaving."""
-        self._farewell.left(link.node)
+        self._shutdown.left(link.node)
         if link.connected or self._end is not None:
             return
-        if farewell is not None:
+        if leave_reason is not None:
             self.deputies.left(link.node)
-            self.lose_agent(link.node, f"its agent has left ({farewell})")
+            self.lose_agent(link.node, f"its agent has left ({leave_reason})")
             return
         self._put(evt.AgentDisconnected(node=link.node, reason="the agent's connection closed"))
 
@@ -458,6 +468,6 @@ class Controller:
         overflowed = link.overflowed
         link.send(message)
         if link.overflowed and not overflowed:
-            self._own_events.append(
+            self._internal_events.append(
                 evt.AgentLost(node=node, reason=f"the agent of {node} has stopped reading messages")
             )

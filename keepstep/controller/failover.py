@@ -26,25 +26,23 @@ from keepstep.ledger.store import Entry, Ledger, LedgerReader, row_of
 from keepstep.wire.codec import as_json, decode
 from keepstep.wire.messages import AgentHello, Answer
 
-LOOK_S = 0.5
-GONE_S = 5.0  # a follower that lags or is unreachable for this long is removed
+POLL_S = 0.5
+FOLLOWER_TIMEOUT_S = 5.0  # a follower that lags or is unreachable for this long is removed
 ANSWER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
-SAY_AFTER_S = 5.0
-FULL_S = 60.0  # time before retrying a node whose disk was full
-GIVE_UP_S = 600.0  # matches how long a node continues without a controller
-AT_ONCE = 500  # entries per AppendEntries request
-REMEMBERED = 2000  # entries cached in memory; older ones are read from disk
+LOG_AFTER_S = 5.0
+DISK_FULL_RETRY_S = 60.0  # time before retrying a node whose disk was full
+COMMIT_TIMEOUT_S = 600.0  # matches how long a node continues without a controller
+MAX_BATCH_ENTRIES = 500  # entries per AppendEntries request
+CACHED_ENTRIES = 2000  # entries cached in memory; older ones are read from disk
 
-SILENT_S, MISSED = (
-    0.75,
-    2,
-)  # pause replication to a node after this many seconds or heartbeats without a message
+# Pause replication to a node after this many seconds or heartbeats without a message.
+UNRESPONSIVE_S, MISSED_HEARTBEATS = 0.75, 2
 
 Ask = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Coroutine[Any, Any, list[Answer]]]
 
 
-class Superseded(KeepstepError):  # noqa: N818
+class SupersededError(KeepstepError):
     """Another controller has taken over, or may have."""
 
 
@@ -81,7 +79,7 @@ class Succession:
     after_s: float
 
 
-class Deputies:
+class Replicator:
     """Manages a controller's followers. There are none if `succession` is None.
 
     `ask` behaves like `rpc.ask_all`. `note(body)` writes a ledger note.
@@ -103,20 +101,20 @@ class Deputies:
         self._links, self._note, self._say = links, note, say
         self._nodes: dict[str, Node] = {}
         self._generation: Generation | None = None
-        self._world: set[str] = set()  # nodes with ranks
-        self._unfit_until_s: dict[str, float] = {}  # nodes that could not start a controller
-        self._here_s: dict[str, float] = {}  # when each follower was last up to date, or was added
-        self._recent: deque[Entry] = deque(maxlen=REMEMBERED)
-        self._first = ""
+        self._rank_nodes: set[str] = set()  # nodes with ranks
+        self._ineligible_until_s: dict[str, float] = {}  # nodes that could not start a controller
+        self._up_to_date_s: dict[str, float] = {}  # when each follower was last up to date, or was added
+        self._recent: deque[Entry] = deque(maxlen=CACHED_ENTRIES)
+        self._ledger_id = ""
         self._changed = asyncio.Condition()
-        self._bringing: dict[str, asyncio.Task[None]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._released = asyncio.Event()
-        self._told: tuple[str, ...] | None = None
+        self._logged: tuple[str, ...] | None = None
         self._inherited = self.council.deputies  # already logged by a previous controller
 
     # ---- called by the controller -----------------------------------------------------------------
 
-    def met(self, hello: AgentHello, scope: Mapping[str, Any]) -> None:
+    def on_agent_joined(self, hello: AgentHello, scope: Mapping[str, Any]) -> None:
         """Register an admitted agent as a candidate, unless it runs on the controller's machine (see
         `scope`).
         """
@@ -125,21 +123,21 @@ class Deputies:
             return
         place = tuple(hello.labels.get(key, "") for key in ("zone", "rack"))
         self._nodes[hello.node] = Node(peer=hello.peer, place=place)
-        self._unfit_until_s.pop(hello.node, None)
+        self._ineligible_until_s.pop(hello.node, None)
 
     def announced(self, generation: Generation, places: Mapping[int, tuple[str, int]]) -> None:
         """Record which nodes run ranks. `places` maps each worker to its node and slot."""
         if generation is self._generation:  # repeated for every agent that joins
             return
         self._generation = generation
-        self._world = {places[worker][0] for worker in generation.ranks if worker in places}
+        self._rank_nodes = {places[worker][0] for worker in generation.ranks if worker in places}
 
     def left(self, node: str) -> None:
         """Remove an agent that has left permanently."""
         self._nodes.pop(node, None)
-        self._here_s[node] = float("-inf")
+        self._up_to_date_s[node] = float("-inf")
 
-    def wrote(self, entries: Sequence[Entry]) -> None:
+    def on_written(self, entries: Sequence[Entry]) -> None:
         """Record entries that are on the local disk. A membership change takes effect as soon as it is
         written.
         """
@@ -147,25 +145,27 @@ class Deputies:
         for entry in entries:
             take_seats(self.council, entry)
 
-    async def settle(self) -> None:
+    async def wait_for_commit(self) -> None:
         """Wait until all written entries are committed, so that any later controller has them. Raises
-        `Superseded`.
+        `SupersededError`.
         """
         if not self.council.deputies or self._released.is_set():
             return
-        length, began_s, said = self._ledger.tip[0], time.monotonic(), False
+        length, began_s, warned = self._ledger.tip[0], time.monotonic(), False
         async with self._changed:
             self._changed.notify_all()
             while not (self.council.settled(length) or self._released.is_set()):
                 if self.council.superseded:
-                    raise Superseded("a controller on another node has taken over")
+                    raise SupersededError("a controller on another node has taken over")
                 await self._change_within(RETRY_S)
                 waited_s = time.monotonic() - began_s
-                if waited_s > SAY_AFTER_S and not said:
-                    said = True
+                if waited_s > LOG_AFTER_S and not warned:
+                    warned = True
                     self._say(f"cannot commit decisions until {self._missing(length)} responds", "error")
-                if waited_s > GIVE_UP_S:
-                    raise Superseded(f"this controller could not reach its followers for {GIVE_UP_S:.0f} s")
+                if waited_s > COMMIT_TIMEOUT_S:
+                    raise SupersededError(
+                        f"this controller could not reach its followers for {COMMIT_TIMEOUT_S:.0f} s"
+                    )
 
     async def _change_within(self, limit_s: float) -> None:
         """Wait up to `limit_s` for a write or a reply. The caller must hold `_changed`."""
@@ -175,7 +175,7 @@ class Deputies:
 
     def _missing(self, length: int) -> str:
         held = self.council.held
-        return one_of([one for one in self.council.deputies if held.get(one, -1) < length])
+        return one_of([item for item in self.council.deputies if held.get(item, -1) < length])
 
     def supersede(self, url: str) -> None:
         """Make this controller exit because another one now leads the job."""
@@ -193,59 +193,67 @@ class Deputies:
         if self._succession is None:
             return
         began_s, council = time.monotonic(), self.council
-        began_with = self._ledger.tip[0]
-        if began_with:  # a new leader may change membership only after it has committed an entry of its own
+        initial_length = self._ledger.tip[0]
+        if (
+            initial_length
+        ):  # a new leader may change membership only after it has committed an entry of its own
             self._note({"about": "controller", "seat": council.seat, "term": council.term})
         try:
             while not self._released.is_set():
-                for deputy in self.council.deputies:
-                    self._here_s.setdefault(deputy, float("-inf") if deputy == FIRST_SEAT else began_s)
-                    self._bring_to(deputy)
+                for follower in self.council.deputies:
+                    self._up_to_date_s.setdefault(
+                        follower, float("-inf") if follower == FIRST_SEAT else began_s
+                    )
+                    self._start_replication(follower)
                 length = self._ledger.tip[0]
-                if self._world and length > began_with and council.settled(length):
-                    await self._reseat()
-                await asyncio.sleep(LOOK_S)
+                if self._rank_nodes and length > initial_length and council.settled(length):
+                    await self._update_membership()
+                await asyncio.sleep(POLL_S)
         finally:
-            for task in self._bringing.values():
+            for task in self._tasks.values():
                 task.cancel()
-            await asyncio.gather(*self._bringing.values(), return_exceptions=True)
+            await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def _reseat(self) -> None:
+    async def _update_membership(self) -> None:
         now_s, council = time.monotonic(), self.council
-        gone = {one for one in council.deputies if now_s - self._here_s.get(one, now_s) > GONE_S}
-        able = [name for name in self._nodes if self._connected(name) and name not in gone]
-        fit = [name for name in able if self._unfit_until_s.get(name, now_s) <= now_s]
-        seats = council.next_seats(self._wanted(fit), able, gone)
-        if seats is None:
+        gone = {
+            item
+            for item in council.deputies
+            if now_s - self._up_to_date_s.get(item, now_s) > FOLLOWER_TIMEOUT_S
+        }
+        connected = [name for name in self._nodes if self._connected(name) and name not in gone]
+        eligible = [name for name in connected if self._ineligible_until_s.get(name, now_s) <= now_s]
+        voters = council.next_seats(self._choose_followers(eligible), connected, gone)
+        if voters is None:
             if not gone:
-                self._tell()
+                self._log_availability()
             return
-        for newcomer in {*seats} - {*self.council.seats}:
+        for newcomer in {*voters} - {*self.council.seats}:
             # Catch the node up first. A voter with an empty ledger would delay commits.
-            self._bring_to(newcomer)
+            self._start_replication(newcomer)
             if self.council.held.get(newcomer, -1) < self._ledger.tip[0]:
                 return
-            self._here_s[newcomer] = now_s
-        addresses = {seat: self._nodes[seat].peer if seat in self._nodes else "" for seat in seats}
+            self._up_to_date_s[newcomer] = now_s
+        addresses = {voter: self._nodes[voter].peer if voter in self._nodes else "" for voter in voters}
         about = {"about": "deputies", "seat": council.seat, "term": council.term}
         self._note({**about, "seats": addresses, "were": list(council.seats)})
 
-    def _wanted(self, fit: Sequence[str]) -> list[str]:
+    def _choose_followers(self, eligible: Sequence[str]) -> list[str]:
         """Choose followers, preferring the current ones and then nodes in distinct failure domains."""
-        places = {self._nodes[name].place: name for name in reversed(fit)}
-        seated = [name for name in self.council.deputies if name in fit]
-        order = list(dict.fromkeys([*seated, *places.values(), *fit]))
-        playing = [name for name in order if name in self._world]
-        return best_deputies(playing, [name for name in order if name not in self._world])
+        places = {self._nodes[name].place: name for name in reversed(eligible)}
+        current = [name for name in self.council.deputies if name in eligible]
+        ranked = list(dict.fromkeys([*current, *places.values(), *eligible]))
+        with_ranks = [name for name in ranked if name in self._rank_nodes]
+        return best_deputies(with_ranks, [name for name in ranked if name not in self._rank_nodes])
 
-    def _tell(self) -> None:
+    def _log_availability(self) -> None:
         """Log whether failover is available, if that has changed."""
-        deputies, told = self.council.deputies, self._told
-        before = self._inherited if told is None else told
-        self._told = deputies
-        if len(deputies) > 1 and deputies != told:
-            self._say(f"if this controller fails, {one_of(deputies)} will take over the job", "info")
-        elif len(deputies) < 2 <= len(before):
+        followers, logged = self.council.deputies, self._logged
+        before = self._inherited if logged is None else logged
+        self._logged = followers
+        if len(followers) > 1 and followers != logged:
+            self._say(f"if this controller fails, {one_of(followers)} will take over the job", "info")
+        elif len(followers) < 2 <= len(before):
             self._say(
                 "failover is no longer available: no other node can take over if this controller fails",
                 "warning",
@@ -256,59 +264,59 @@ class Deputies:
 
     # ---- replication ------------------------------------------------------------------------------
 
-    def _bring_to(self, name: str) -> None:
-        if name in self._nodes and (name not in self._bringing or self._bringing[name].done()):
-            self._bringing[name] = asyncio.create_task(self._bring(name), name=f"ledger-to-{name}")
+    def _start_replication(self, name: str) -> None:
+        if name in self._nodes and (name not in self._tasks or self._tasks[name].done()):
+            self._tasks[name] = asyncio.create_task(self._replicate(name), name=f"ledger-to-{name}")
 
-    async def _bring(self, name: str) -> None:
+    async def _replicate(self, name: str) -> None:
         """Keep one follower's ledger up to date while its agent is connected."""
         assert self._succession is not None
         after, council = self._ledger.tip[0], self.council
         kit: Mapping[str, Any] | None = self._succession.kit
-        self._first = self._first or (await self._behind(1))[1]
+        self._ledger_id = self._ledger_id or (await self._entries_after(1))[1]
         while self._connected(name) and not council.superseded:
             if council.held.get(name, -1) >= self._ledger.tip[0]:
-                self._here_s[name] = time.monotonic()
+                self._up_to_date_s[name] = time.monotonic()
                 async with self._changed:
-                    await self._change_within(LOOK_S)
+                    await self._change_within(POLL_S)
                 continue
             link = self._links[name]
-            if time.monotonic() - link.heard_s > max(SILENT_S, MISSED * link.heartbeat_s):
+            if time.monotonic() - link.heard_s > max(UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s):
                 # Unacknowledged data would be queued ahead of the message that tells the node it was
                 # replaced.
                 await asyncio.sleep(RETRY_S)
                 continue
-            entries, before = await self._behind(after)
-            order = self._order(after, before, entries)
+            entries, before = await self._entries_after(after)
+            request = self._build_request(after, before, entries)
             about = {
-                "order": as_json(order),
+                "order": as_json(request),
                 "entries": [list(row_of(entry)) for entry in entries],
                 "kit": kit,
                 "after_s": self._succession.after_s,
                 "addresses": self.addresses(),
             }
             answer = (await self._ask((name,), "keep_ledger", about, ANSWER_TIMEOUT_S))[0]
-            kept = _kept(answer)
+            reply = _parse_reply(answer)
             kit = None if answer.ok else self._succession.kit  # large and constant, so send it only once
-            if kept is None:
+            if reply is None:
                 if name not in council.seats:
-                    self._unfit_until_s[name] = math.inf
+                    self._ineligible_until_s[name] = math.inf
                     return
                 await asyncio.sleep(RETRY_S)
                 continue
             async with self._changed:
-                council.answered(name, order, kept)
+                council.answered(name, request, reply)
                 self._changed.notify_all()
-            if not kept.written:
-                self._unfit_until_s[name] = time.monotonic() + FULL_S
+            if not reply.written:
+                self._ineligible_until_s[name] = time.monotonic() + DISK_FULL_RETRY_S
                 if name not in council.seats:
                     council.held.pop(name, None)  # it must catch up again before it becomes a voter
                     return
-            after = kept.length if kept.ok or await self._is_ours(kept) else 0
+            after = reply.length if reply.ok or await self._is_prefix(reply) else 0
 
-    def _order(self, after: int, before: str, entries: Sequence[Entry]) -> AppendEntries:
+    def _build_request(self, after: int, before: str, entries: Sequence[Entry]) -> AppendEntries:
         return AppendEntries(
-            ledger=self._first,
+            ledger=self._ledger_id,
             term=self.council.term,
             seats=self.council.seats,
             after=after,
@@ -319,14 +327,14 @@ class Deputies:
 
     def addresses(self) -> dict[str, str]:
         """Return the peer address of each follower."""
-        return {seat: self._nodes[seat].peer for seat in self.council.deputies if seat in self._nodes}
+        return {voter: self._nodes[voter].peer for voter in self.council.deputies if voter in self._nodes}
 
-    async def _is_ours(self, kept: AppendEntriesReply) -> bool:
-        if not 0 < kept.length <= self._ledger.tip[0]:
+    async def _is_prefix(self, reply: AppendEntriesReply) -> bool:
+        if not 0 < reply.length <= self._ledger.tip[0]:
             return False
-        return (await self._behind(kept.length))[1] == kept.head
+        return (await self._entries_after(reply.length))[1] == reply.head
 
-    async def _behind(self, after: int) -> tuple[list[Entry], str]:
+    async def _entries_after(self, after: int) -> tuple[list[Entry], str]:
         """Return a batch of the entries after sequence `after`, and the hash of the entry before them."""
         since = max(after, 1)
         if self._recent and self._recent[0].sequence <= since:
@@ -334,11 +342,11 @@ class Deputies:
         else:
             found = await asyncio.to_thread(self._read, since - 1)
         before = found.pop(0).hash if after else ""
-        return found[:AT_ONCE], before
+        return found[:MAX_BATCH_ENTRIES], before
 
     def _read(self, after: int) -> list[Entry]:
         with LedgerReader(self._ledger.path) as reader:  # a separate connection, because ours may be writing
-            return reader.entries(after)[: AT_ONCE + 1]
+            return reader.entries(after)[: MAX_BATCH_ENTRIES + 1]
 
 
 def one_of(names: Sequence[str]) -> str:
@@ -350,9 +358,8 @@ def take_seats(council: Council, entry: Entry) -> bool:
     """Apply a membership change entry and return True. Ignore other entries, and changes based on a stale
     membership.
     """
-    if (
-        entry.kind != "note" or '"about":"deputies"' not in entry.body
-    ):  # avoid parsing other entries, which can be large
+    # Avoid parsing other entries, which can be large.
+    if entry.kind != "note" or '"about":"deputies"' not in entry.body:
         return False
     body = entry.value()
     if {*body["were"]} != {*council.seats}:
@@ -361,7 +368,7 @@ def take_seats(council: Council, entry: Entry) -> bool:
     return True
 
 
-def _kept(answer: Answer) -> AppendEntriesReply | None:
+def _parse_reply(answer: Answer) -> AppendEntriesReply | None:
     """Decode a follower's reply, or return None if it is missing or invalid."""
     with contextlib.suppress(WireError):
         if answer.ok and isinstance(found := decode(answer.data), AppendEntriesReply):

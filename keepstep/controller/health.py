@@ -28,10 +28,10 @@ class _Reading:
     signal: SignalSeen
     seen_s: float
     count: int
-    judged: bool
+    evaluated: bool
 
 
-class HealthDesk:
+class HealthMonitor:
     """The latest health readings. `snapshot()` returns the job's snapshot; `put` sends a signal to the state
     machine.
     """
@@ -41,64 +41,68 @@ class HealthDesk:
     ) -> None:
         self._policy, self._snapshot, self._put = policy, snapshot, put
         rules = [rule for rule in self._policy.rules if rule.severity == "info"]
-        self._of_any_kind = [rule for rule in rules if rule.kind == ANY]
-        self._of_kind = {one.kind: [rule for rule in rules if rule.kind in (ANY, one.kind)] for one in rules}
+        self._wildcard_rules = [rule for rule in rules if rule.kind == ANY]
+        self._rules_by_kind = {
+            item.kind: [rule for rule in rules if rule.kind in (ANY, item.kind)] for item in rules
+        }
         self._nodes: dict[str, OrderedDict[tuple[str, str, str, int | None], _Reading]] = {}
         self._stragglers = Stragglers()
 
     def post(self, signal: SignalSeen) -> None:
         """Handle a signal posted through the API. Raises WireError if it is invalid."""
-        slots = {one["node"]: one["slots"] for one in self._snapshot()["nodes"]}.get(signal.node)
+        slots = {item["node"]: item["slots"] for item in self._snapshot()["nodes"]}.get(signal.node)
         if signal.slot is not None and slots is not None and signal.slot >= slots:
             raise WireError(f"{signal.node} has no slot {signal.slot}: it has {slots} slots, numbered from 0")
-        for counts in self.note(signal.node, [signal]):
-            self._put(counts)
+        for relevant in self.record(signal.node, [signal]):
+            self._put(relevant)
 
-    def hear(self, node: str, seen: HealthSeen) -> list[SignalSeen]:
+    def on_report(self, node: str, seen: HealthSeen) -> list[SignalSeen]:
         """Handle an agent's report and return the signals to evaluate. Raises WireError if one is invalid for
         `node`.
         """
         compared = self._stragglers.compare(node, seen.timed, time.monotonic()) if seen.timed else ()
-        return self.note(node, (*seen.signals, *compared))
+        return self.record(node, (*seen.signals, *compared))
 
-    def note(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
+    def record(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
         """Store signals and return those to evaluate. Raises WireError if one is invalid for `node`."""
         found = list(signals)
         for signal in found:
             _check(node, signal)
-        kept = self._nodes.setdefault(node, OrderedDict())
-        counting = []
+        readings = self._nodes.setdefault(node, OrderedDict())
+        to_evaluate = []
         for signal in found:
             key = (signal.source, signal.kind, signal.device, signal.code)
-            before = kept.pop(key, None)
-            judged = (
+            before = readings.pop(key, None)
+            evaluated = (
                 signal.kind != "source"
                 and signal.whose != OTHERS
                 and (signal.severity != "info" or self._has_rule(signal))
             )
             # The policy also needs the first healthy reading, to reset its counters.
-            if judged or (before is not None and before.judged):
-                counting.append(signal)
+            if evaluated or (before is not None and before.evaluated):
+                to_evaluate.append(signal)
             count = 1 if before is None else before.count + 1
-            kept[key] = _Reading(signal, time.time() - max(0.0, signal.age_s), count, judged)
-            if len(kept) > MAX_READINGS:
-                kept.popitem(last=False)
-        return counting
+            readings[key] = _Reading(signal, time.time() - max(0.0, signal.age_s), count, evaluated)
+            if len(readings) > MAX_READINGS:
+                readings.popitem(last=False)
+        return to_evaluate
 
     def _has_rule(self, signal: SignalSeen) -> bool:
         """Return whether a rule matches a healthy reading. Rules are indexed by kind: this runs thousands of
         times a second.
         """
-        return any(rule.matches(signal) for rule in self._of_kind.get(signal.kind, self._of_any_kind))
+        return any(
+            rule.matches(signal) for rule in self._rules_by_kind.get(signal.kind, self._wildcard_rules)
+        )
 
     def report(self) -> dict[str, Any]:
         """Build the response to GET /api/health: every node with its readings, most severe first."""
-        picture = self._snapshot()
-        slots = {one["node"]: one["slots"] for one in picture["nodes"]}
-        decisions = {(one["node"], one["slot"]): decided(one) for one in picture["verdicts"]}
+        snapshot = self._snapshot()
+        slots = {item["node"]: item["slots"] for item in snapshot["nodes"]}
+        decisions = {(item["node"], item["slot"]): decided(item) for item in snapshot["verdicts"]}
         return {
             "now_s": time.time(),
-            "dry_run": self._policy.dry_run or bool(picture["observe"]),
+            "dry_run": self._policy.dry_run or bool(snapshot["observe"]),
             "nodes": {
                 node: {
                     "verdict": decisions.get((node, None), ""),
@@ -115,20 +119,20 @@ class HealthDesk:
     def _readings(self, node: str) -> list[dict[str, Any]]:
         found = [
             {
-                "source": one.signal.source,
-                "kind": one.signal.kind,
-                "device": one.signal.device,
-                "slot": one.signal.slot,
-                "severity": one.signal.severity,
-                "value": one.signal.value,
-                "limit": one.signal.limit,
-                "code": one.signal.code,
-                "detail": one.signal.detail,
-                "seen_s": one.seen_s,
-                "count": one.count,
-                "verdict": "" if one.signal.kind == "source" else outlook(self._policy, one.signal),
+                "source": item.signal.source,
+                "kind": item.signal.kind,
+                "device": item.signal.device,
+                "slot": item.signal.slot,
+                "severity": item.signal.severity,
+                "value": item.signal.value,
+                "limit": item.signal.limit,
+                "code": item.signal.code,
+                "detail": item.signal.detail,
+                "seen_s": item.seen_s,
+                "count": item.count,
+                "verdict": "" if item.signal.kind == "source" else outlook(self._policy, item.signal),
             }
-            for one in self._nodes.get(node, {}).values()
+            for item in self._nodes.get(node, {}).values()
         ]
         found.sort(key=lambda r: (-SEVERITIES.index(str(r["severity"])), str(r["source"]), str(r["kind"])))
         return found

@@ -38,7 +38,7 @@ NODE_STATES = ("connected", "silent", "disconnected", "lost")
 STEP_BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 
 
-class Meter:
+class EventCounters:
     """Counters that cannot be derived from a snapshot. The controller updates them on every event."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Meter:
         self._published = 0
         self._published_s: float | None = None
 
-    def saw(self, event: evt.Event, actions: Iterable[act.Action], now_s: float) -> None:
+    def on_event(self, event: evt.Event, actions: Iterable[act.Action], now_s: float) -> None:
         """Update the committed step count and the step time histogram from progress events."""
         if isinstance(event, evt.Progressed | evt.NodeProgressed):
             self._progressed(event.published, now_s)
@@ -76,19 +76,19 @@ class JobMetrics:
         *,
         job: str,
         mode: str,
-        meter: Meter,
+        counters: EventCounters,
         ledger: Ledger,
-        picture: Callable[[], Mapping[str, Any]],
+        snapshot: Callable[[], Mapping[str, Any]],
         incidents: Callable[[], Iterable[Mapping[str, Any]]],
         agents: Callable[[], tuple[int, int]],
         webhook: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
         self._job, self._mode = job, mode
-        self._meter, self._ledger = meter, ledger
-        self._picture, self._incidents, self._agents = picture, incidents, agents
+        self._counters, self._ledger = counters, ledger
+        self._snapshot, self._incidents, self._agents = snapshot, incidents, agents
         self.webhook = webhook
         self._registry = CollectorRegistry()
-        self._registry.register(_Collected(self.families))
+        self._registry.register(_CallbackCollector(self.families))
 
     def text(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
@@ -96,14 +96,14 @@ class JobMetrics:
 
     def families(self) -> Iterator[Metric]:
         """Yield all metric families."""
-        picture = self._picture()
-        yield from self._of_job(picture)
-        yield from self._of_steps(picture)
-        yield from _of_workers(picture)
-        yield from _of_incidents(list(self._incidents()), picture)
-        yield from self._of_bookkeeping(picture)
+        snapshot = self._snapshot()
+        yield from self._job_metrics(snapshot)
+        yield from self._step_metrics(snapshot)
+        yield from _worker_metrics(snapshot)
+        yield from _incident_metrics(list(self._incidents()), snapshot)
+        yield from self._controller_metrics(snapshot)
 
-    def _of_job(self, picture: Mapping[str, Any]) -> Iterator[Metric]:
+    def _job_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         info = GaugeMetricFamily(
             "keepstep_job_info", "Always 1; the labels identify the job.", labels=["name", "mode", "version"]
         )
@@ -113,31 +113,35 @@ class JobMetrics:
             "keepstep_job_state", "1 for the job's current state, 0 for the others.", labels=["state"]
         )
         for name in JOB_STATES:
-            state.add_metric([name], picture["state"] == name)
+            state.add_metric([name], snapshot["state"] == name)
         yield state
-        yield GaugeMetricFamily("keepstep_world_size", "Number of ranks in the job.", picture["world_size"])
-        number = picture["generation"]
+        yield GaugeMetricFamily("keepstep_world_size", "Number of ranks in the job.", snapshot["world_size"])
+        number = snapshot["generation"]
         yield GaugeMetricFamily(
             "keepstep_generation",
             "Latest generation (assignment of ranks to workers); -1 before the first.",
             -1 if number is None else number,
         )
-        shield, observe = picture["protection"], str(int(picture["observe"]))
+        protection_state, observe = snapshot["protection"], str(int(snapshot["observe"]))
         protection = GaugeMetricFamily(
             "keepstep_protection",
             "1 if the job can recover from the failure of any rank, else 0.",
             labels=["observe"],
         )
-        protection.add_metric([observe], int(shield["on"]))
+        protection.add_metric([observe], int(protection_state["on"]))
         yield protection
-        bare = 0 if shield["on"] else len(shield["ranks"]) or picture["world_size"]
-        yield GaugeMetricFamily("keepstep_unprotected_ranks", "Ranks whose failure would end the job.", bare)
+        unprotected = (
+            0 if protection_state["on"] else len(protection_state["ranks"]) or snapshot["world_size"]
+        )
+        yield GaugeMetricFamily(
+            "keepstep_unprotected_ranks", "Ranks whose failure would end the job.", unprotected
+        )
         yield GaugeMetricFamily(
             "keepstep_unkept_ranks",
             "Ranks whose per-rank state should have a backup on another node but does not.",
-            len(picture["unkept_ranks"]),
+            len(snapshot["unkept_ranks"]),
         )
-        waiting = picture["waiting"]
+        waiting = snapshot["waiting"]
         waited_s = 0.0 if waiting is None else max(0.0, time.monotonic() - waiting["since_s"])
         yield GaugeMetricFamily(
             "keepstep_waiting_seconds",
@@ -145,26 +149,26 @@ class JobMetrics:
             waited_s,
         )
 
-    def _of_steps(self, picture: Mapping[str, Any]) -> Iterator[Metric]:
-        meter = self._meter
+    def _step_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:
+        counters = self._counters
         yield CounterMetricFamily(
-            "keepstep_steps_committed", "Steps that all ranks have committed.", meter.steps_committed
+            "keepstep_steps_committed", "Steps that all ranks have committed.", counters.steps_committed
         )
         yield GaugeMetricFamily(
-            "keepstep_step", "Latest step that all ranks are known to have committed.", picture["published"]
+            "keepstep_step", "Latest step that all ranks are known to have committed.", snapshot["published"]
         )
         buckets, total = [], 0
-        for bound, count in zip((*map(str, STEP_BUCKETS_S), "+Inf"), meter.step_counts, strict=True):
+        for bound, count in zip((*map(str, STEP_BUCKETS_S), "+Inf"), counters.step_counts, strict=True):
             total += count
             buckets.append((bound, total))
         yield HistogramMetricFamily(
             "keepstep_step_seconds",
             "Time between committed steps, averaged per progress report.",
             buckets=buckets,
-            sum_value=meter.step_seconds,
+            sum_value=counters.step_seconds,
         )
 
-    def _of_bookkeeping(self, picture: Mapping[str, Any]) -> Iterator[Metric]:
+    def _controller_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         connected, late = self._agents()
         yield GaugeMetricFamily(
             "keepstep_agents_connected", "Agents that are currently connected.", connected
@@ -179,7 +183,7 @@ class JobMetrics:
         )
         for name, count in {
             **dict.fromkeys(NODE_STATES, 0),
-            **Counter(str(node["state"]) for node in picture["nodes"]),
+            **Counter(str(node["state"]) for node in snapshot["nodes"]),
         }.items():
             nodes.add_metric([name], count)
         yield nodes
@@ -196,52 +200,52 @@ class JobMetrics:
         yield GaugeMetricFamily(
             "keepstep_ledger_lost",
             "1 once a ledger write has failed, else 0.",
-            int(picture["ledger_lost"]),
+            int(snapshot["ledger_lost"]),
         )
         yield CounterMetricFamily(
             "keepstep_ledger_entries_lost",
             "Entries that could not be written to the ledger.",
-            self._meter.entries_lost,
+            self._counters.entries_lost,
         )
-        told = self.webhook()
+        deliveries = self.webhook()
         calls = CounterMetricFamily(
             "keepstep_webhook_calls",
             "Webhook deliveries by outcome.",
             labels=["outcome"],
         )
         for outcome in ("delivered", "retried", "dropped"):
-            calls.add_metric([outcome], told.get(outcome, 0))
+            calls.add_metric([outcome], deliveries.get(outcome, 0))
         yield calls
         yield GaugeMetricFamily(
             "keepstep_webhook_waiting",
             "Webhook messages waiting for delivery.",
-            told.get("waiting", 0),
+            deliveries.get("waiting", 0),
         )
 
 
-def _of_workers(picture: Mapping[str, Any]) -> Iterator[Metric]:
+def _worker_metrics(snapshot: Mapping[str, Any]) -> Iterator[Metric]:
     yield GaugeMetricFamily(
-        "keepstep_ranks_playing", "Ranks that have a live worker.", picture["ranks_playing"]
+        "keepstep_ranks_playing", "Ranks that have a live worker.", snapshot["ranks_playing"]
     )
-    found = Counter(row.get("readiness") or "starting" for row in picture["spares"])
+    found = Counter(row.get("readiness") or "starting" for row in snapshot["spares"])
     spares = GaugeMetricFamily("keepstep_spares", "Spare workers by readiness.", labels=["readiness"])
     for name in READINESS:
         spares.add_metric([name], found.get(name, 0))
     yield spares
     yield GaugeMetricFamily(
-        "keepstep_spares_wanted", "Configured number of spares.", picture["spares_wanted"]
+        "keepstep_spares_wanted", "Configured number of spares.", snapshot["spares_wanted"]
     )
-    yield GaugeMetricFamily("keepstep_slots_free", "Slots without a worker.", len(picture["free_slots"]))
+    yield GaugeMetricFamily("keepstep_slots_free", "Slots without a worker.", len(snapshot["free_slots"]))
     yield CounterMetricFamily(
         "keepstep_worker_restarts",
         "Workers started because no spare was available, plus restarts of all workers.",
-        picture["restarts"],
+        snapshot["restarts"],
     )
 
 
-def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]) -> Iterator[Metric]:
-    closed = [one for one in incidents if one.get("closed_s") is not None]
-    counts = Counter((str(one.get("cause")), str(one.get("resolution"))) for one in closed)
+def _incident_metrics(incidents: list[Mapping[str, Any]], snapshot: Mapping[str, Any]) -> Iterator[Metric]:
+    closed = [item for item in incidents if item.get("closed_s") is not None]
+    counts = Counter((str(item.get("cause")), str(item.get("resolution"))) for item in closed)
     by_kind = CounterMetricFamily(
         "keepstep_incidents",
         "Closed incidents by cause and resolution.",
@@ -251,13 +255,15 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
         for resolution in RESOLUTIONS:
             by_kind.add_metric([cause, resolution], counts.get((cause, resolution), 0))
     yield by_kind
-    still = picture["incident"]
+    open_incident = snapshot["incident"]
     yield GaugeMetricFamily(
-        "keepstep_incident_open", "1 while an incident is open, else 0.", int(still is not None)
+        "keepstep_incident_open", "1 while an incident is open, else 0.", int(open_incident is not None)
     )
-    stalled_s = sum(float(one.get("total_s") or 0.0) for one in closed)
-    if still is not None:
-        stalled_s += max(0.0, time.monotonic() - min(still["first_evidence_s"], still["opened_s"]))
+    stalled_s = sum(float(item.get("total_s") or 0.0) for item in closed)
+    if open_incident is not None:
+        stalled_s += max(
+            0.0, time.monotonic() - min(open_incident["first_evidence_s"], open_incident["opened_s"])
+        )
     yield CounterMetricFamily(
         "keepstep_stall_seconds",
         "Time spent in incidents, from the first sign of failure until training resumed.",
@@ -269,7 +275,7 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
         labels=["phase"],
     )
     for phase in PHASES:
-        spent_s = sum(float((one.get("phases_s") or {}).get(phase, 0.0)) for one in closed)
+        spent_s = sum(float((item.get("phases_s") or {}).get(phase, 0.0)) for item in closed)
         phases.add_metric([phase], count_value=len(closed), sum_value=spent_s)
     yield phases
     for name, key, text in (
@@ -277,14 +283,14 @@ def _of_incidents(incidents: list[Mapping[str, Any]], picture: Mapping[str, Any]
         ("keepstep_steps_recomputed", "steps_recomputed", "Steps recomputed after incidents."),
         ("keepstep_transfer_bytes", "transfer_bytes", "Bytes of state copied to replacements."),
     ):
-        yield CounterMetricFamily(name, text, sum(int(one.get(key) or 0) for one in closed))
-    inexact = sum(one.get("bit_exact") is False for one in closed)
+        yield CounterMetricFamily(name, text, sum(int(item.get(key) or 0) for item in closed))
+    inexact = sum(item.get("bit_exact") is False for item in closed)
     yield CounterMetricFamily(
         "keepstep_incidents_inexact", "Incidents after which training did not resume bit-exactly.", inexact
     )
 
 
-class _Collected(Collector):
+class _CallbackCollector(Collector):
     """Adapter that makes prometheus-client call `families` on each scrape."""
 
     def __init__(self, families: Callable[[], Iterator[Metric]]) -> None:

@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from keepstep.controller.failover import Deputies
-from keepstep.controller.metrics import Meter
+from keepstep.controller.failover import Replicator
+from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
 from keepstep.ledger.incidents import IncidentBook
 from keepstep.ledger.store import Ledger, LedgerWriteFailed
 
 
-class Bookkeeping:
+class LedgerWriter:
     """Writes ledger entries in order. `failed(reason)` is called once at the start of each run of failed
     writes.
     """
@@ -26,18 +26,18 @@ class Bookkeeping:
         self,
         ledger: Ledger,
         incidents: IncidentBook,
-        meter: Meter,
-        deputies: Deputies,
+        counters: EventCounters,
+        replicator: Replicator,
         say: Callable[[str, str], None],
         failed: Callable[[str], None],
     ) -> None:
-        self._ledger, self._incidents, self._meter = ledger, incidents, meter
-        self._deputies, self._say, self._failed = deputies, say, failed
+        self._ledger, self._incidents, self._counters = ledger, incidents, counters
+        self._replicator, self._say, self._failed = replicator, say, failed
         self._lost = 0
-        self._disk = ThreadPoolExecutor(1, "keepstep-ledger")
+        self._executor = ThreadPoolExecutor(1, "keepstep-ledger")
 
     async def write(self, entries: Sequence[Persist]) -> None:
-        """Write entries durably, or report the failure through `failed`. Raises `Superseded`."""
+        """Write entries durably, or report the failure through `failed`. Raises `SupersededError`."""
         if not entries:
             return
         items = [(entry.kind, entry.body) for entry in entries]
@@ -46,13 +46,13 @@ class Bookkeeping:
         try:
             # Write in a thread, so that a slow disk does not block the agent connections.
             written = await asyncio.get_running_loop().run_in_executor(
-                self._disk, self._ledger.append_all, items
+                self._executor, self._ledger.append_all, items
             )
         except LedgerWriteFailed as failure:
             if not self._lost:
                 self._failed(str(failure))
             self._lost += len(entries)
-            self._meter.entries_lost += len(entries)
+            self._counters.entries_lost += len(entries)
             for entry in entries:
                 self._incidents.add(entry.kind, entry.body, time.time())
             return
@@ -61,9 +61,9 @@ class Bookkeeping:
         if self._lost:
             self._say(f"the ledger is writable again ({self._lost} entries are missing)", "warning")
         self._lost = 0
-        self._deputies.wrote(written)
-        await self._deputies.settle()
+        self._replicator.on_written(written)
+        await self._replicator.wait_for_commit()
 
     def close(self) -> None:
         """Wait for pending writes and shut down the writer thread."""
-        self._disk.shutdown(wait=True)
+        self._executor.shutdown(wait=True)

@@ -9,40 +9,40 @@ from keepstep.core.actions import FindPreemptible, Persist, PreemptMachine, Retu
 from keepstep.core.events import PreemptionEvent
 from keepstep.platforms.slurm.preemption import Slurm
 
-Order = FindPreemptible | PreemptMachine | ReturnMachine
+PreemptionAction = FindPreemptible | PreemptMachine | ReturnMachine
 
 
 class Lending:
     """Runs preemption actions on a scheduler. `put(event)` sends each result to the state machine."""
 
-    def __init__(self, lender: Slurm, put: Callable[[PreemptionEvent], None]) -> None:
-        self._lender = lender
+    def __init__(self, scheduler: Slurm, put: Callable[[PreemptionEvent], None]) -> None:
+        self._scheduler = scheduler
         self._put = put
-        self._orders: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
-    def carry_out(self, order: Order) -> None:
+    def execute(self, action: PreemptionAction) -> None:
         """Start an action in the background. Its result arrives as an event."""
-        self._orders.add(task := asyncio.create_task(self._carry_out(order)))
-        task.add_done_callback(self._orders.discard)
+        self._tasks.add(task := asyncio.create_task(self._execute(action)))
+        task.add_done_callback(self._tasks.discard)
 
-    async def _carry_out(self, order: Order) -> None:
-        self._put(await self._lender.carry_out(order))
+    async def _execute(self, action: PreemptionAction) -> None:
+        self._put(await self._scheduler.execute(action))
 
-    async def give_back(
+    async def return_machines(
         self,
         held: Sequence[ReturnMachine],
         say: Callable[[str, str], None],
         persist: Callable[[list[Persist]], Awaitable[None]],
     ) -> None:
         """Return all preempted machines when the job ends."""
-        if self._orders:  # every scheduler command has a timeout
-            await asyncio.wait(self._orders)
-        for order in held:
-            detail = (await self._lender.carry_out(order)).detail
-            what = f"job {order.lent_job}" if order.lent_job else f"preempted machine {order.number}"
+        if self._tasks:  # every scheduler command has a timeout
+            await asyncio.wait(self._tasks)
+        for action in held:
+            detail = (await self._scheduler.execute(action)).detail
+            what = f"job {action.lent_job}" if action.lent_job else f"preempted machine {action.number}"
             if detail:
                 say(f"{what} was not released and must be released manually: {detail}", "error")
             else:
                 say(f"{what} was released", "info")
-            body = {"about": "borrow_over", "number": order.number, "detail": detail}
+            body = {"about": "borrow_over", "number": action.number, "detail": detail}
             await persist([Persist(kind="note", body=body)])

@@ -90,11 +90,11 @@ def take_up(
                 f"{run_dir.path} already holds a run that has ended (exit code {code}): choose another "
                 "--log-dir"
             )
-        kept, host, port = _read(run_dir)
-        _compare(run_dir, kept, spec, job)
+        stored, host, port = _read(run_dir)
+        _compare(run_dir, stored, spec, job)
         if token is None:
             token = _token(run_dir)
-        merged = replace(spec, job=kept.job, working_dir=kept.working_dir, env=kept.env)
+        merged = replace(spec, job=stored.job, working_dir=stored.working_dir, env=stored.env)
         return TakenUp(ledger=ledger, entries=entries, spec=merged, token=token, host=host, port=port)
     except BaseException:
         ledger.close()
@@ -120,13 +120,13 @@ def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
         ) from None
 
 
-def _compare(run_dir: RunDirectory, kept: JobSpec, spec: JobSpec, job: str | None) -> None:
-    differing = [name for name in _IDENTITY if getattr(kept, name) != getattr(spec, name)]
-    if job is not None and job != kept.job:
+def _compare(run_dir: RunDirectory, stored: JobSpec, spec: JobSpec, job: str | None) -> None:
+    differing = [name for name in _IDENTITY if getattr(stored, name) != getattr(spec, name)]
+    if job is not None and job != stored.job:
         differing.insert(0, "job")
     if differing:
         name = differing[0]
-        before, now = getattr(kept, name), job if name == "job" else getattr(spec, name)
+        before, now = getattr(stored, name), job if name == "job" else getattr(spec, name)
         raise UsageError(
             f"{run_dir.path} holds a different, unfinished job: its {name} is {before!r}, not {now!r}. "
             "Choose another --log-dir, or start the controller with the original arguments"

@@ -19,10 +19,10 @@ from typing import Any
 
 BUSY_PER_S = 1000  # ready sockets per second
 PAUSE_S = 0.01  # maximum latency added while busy
-COUNTED_S = 0.1
+RATE_WINDOW_S = 0.1
 
 
-class GatheringSelector(selectors.DefaultSelector):
+class BatchingSelector(selectors.DefaultSelector):
     """A selector that sleeps briefly before it polls while the rate of ready sockets is high."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class GatheringSelector(selectors.DefaultSelector):
         found = super().select(timeout)
         self._found += len(found)
         passed_s = time.monotonic() - self._since_s
-        if passed_s >= COUNTED_S:
+        if passed_s >= RATE_WINDOW_S:
             self._busy = self._found >= BUSY_PER_S * passed_s
             self._found, self._since_s = 0, self._since_s + passed_s
         return found
@@ -47,11 +47,11 @@ class GatheringSelector(selectors.DefaultSelector):
 
 def gathering_loop() -> asyncio.AbstractEventLoop:
     """Create an event loop, for `asyncio.Runner(loop_factory=...)`."""
-    return asyncio.SelectorEventLoop(GatheringSelector())
+    return asyncio.SelectorEventLoop(BatchingSelector())
 
 
-LOOK_AGAIN_S = 3600.0
-OLDEST = 2  # the generation number of a full collection
+UNFREEZE_INTERVAL_S = 3600.0
+FULL_GENERATION = 2  # the generation number of a full collection
 # Thresholds for generations 0, 1 and 2. The default of 700 allocations is reached by one burst of messages.
 # The low thresholds for older generations make full collections run early, while few objects are unfrozen.
 THRESHOLDS = (5_000, 5, 2)
@@ -60,24 +60,24 @@ THRESHOLDS = (5_000, 5, 2)
 @contextlib.contextmanager
 def short_pauses() -> Generator[None]:
     """Keep garbage collection pauses short for the whole process while the block runs."""
-    whole_s = time.monotonic()
+    unfrozen_s = time.monotonic()
 
-    def searched(phase: str, info: Mapping[str, Any]) -> None:
-        nonlocal whole_s
-        if info["generation"] != OLDEST:
+    def on_collection(phase: str, info: Mapping[str, Any]) -> None:
+        nonlocal unfrozen_s
+        if info["generation"] != FULL_GENERATION:
             return
         if phase == "stop":
             gc.freeze()
-        elif time.monotonic() >= whole_s + LOOK_AGAIN_S:
-            whole_s = time.monotonic()
+        elif time.monotonic() >= unfrozen_s + UNFREEZE_INTERVAL_S:
+            unfrozen_s = time.monotonic()
             gc.unfreeze()
 
-    usual = gc.get_threshold()
+    original = gc.get_threshold()
     gc.set_threshold(*THRESHOLDS)
-    gc.callbacks.append(searched)
+    gc.callbacks.append(on_collection)
     try:
         yield
     finally:
-        gc.callbacks.remove(searched)
-        gc.set_threshold(*usual)
+        gc.callbacks.remove(on_collection)
+        gc.set_threshold(*original)
         gc.unfreeze()

@@ -67,9 +67,8 @@ def read(path: str) -> tuple[list[Row], tuple[int, str]]:
     file = pathlib.Path(path).resolve()
     uri = file.as_uri() + ("?mode=ro" if pathlib.Path(f"{file}-wal").exists() else "?mode=ro&immutable=1")
     with contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
-        db.text_factory = lambda text: text.decode(
-            "utf-8", "replace"
-        )  # invalid UTF-8 then fails the hash check
+        # Invalid UTF-8 then fails the hash check.
+        db.text_factory = lambda text: text.decode("utf-8", "replace")
         db.execute("BEGIN")
         rows = db.execute("SELECT sequence, time_ns, kind, body, previous, hash FROM entries ORDER BY 1")
         head = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone()

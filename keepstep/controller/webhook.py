@@ -80,7 +80,7 @@ class Webhook:
         self._more = asyncio.Event()
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._said_failing = False
+        self._failure_logged = False
         self.counts = {"delivered": 0, "retried": 0, "dropped": 0}
 
     def start(self) -> None:
@@ -143,13 +143,13 @@ class Webhook:
         problem = await self._post(client, message)
         if problem is None:
             self.counts["delivered"] += 1
-            if self._said_failing:
-                self._said_failing = False
+            if self._failure_logged:
+                self._failure_logged = False
                 self._say("webhook deliveries are succeeding again", "info")
             self._done(message)
             return
-        if not self._said_failing:
-            self._said_failing = True
+        if not self._failure_logged:
+            self._failure_logged = True
             self._say(f"webhook delivery failed ({problem}); retrying", "warning")
         message.tries += 1
         longest_s = min(LAST_PAUSE_S, self._first_pause_s * 2 ** min(message.tries - 1, 10))

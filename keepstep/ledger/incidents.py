@@ -30,10 +30,10 @@ class IncidentBook:
     @classmethod
     def from_entries(cls, entries: Iterable[Entry]) -> IncidentBook:
         """Build the index from all entries of a ledger."""
-        book = cls()
+        index = cls()
         for entry in entries:
-            book.read(entry)
-        return book
+            index.read(entry)
+        return index
 
     def read(self, entry: Entry) -> None:
         """Add a stored entry. Irrelevant kinds, such as large generation entries, are not parsed."""
@@ -47,7 +47,7 @@ class IncidentBook:
         if kind == "end":
             self.ended(body)
         if kind == "note" and body.get("about") == "evidence":
-            self._add_evidence(body)
+            self._add_diagnostics(body)
         if kind not in _KINDS:
             return
         number = body.get("number", body.get("incident"))
@@ -70,7 +70,7 @@ class IncidentBook:
         if self.on_change is not None:
             self.on_change("job.ended", body)
 
-    def _add_evidence(self, body: Mapping[str, Any]) -> None:
+    def _add_diagnostics(self, body: Mapping[str, Any]) -> None:
         """Attach diagnostics to an incident: `blame`, and the rank states and file locations under
         `gathered`.
         """

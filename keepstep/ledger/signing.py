@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 3600.0
 ABOUT = "head"
-MAKE_ONE = "openssl genpkey -algorithm ed25519 -out FILE"
+KEYGEN_COMMAND = "openssl genpkey -algorithm ed25519 -out FILE"
 
 
 def statement(sequence: int, digest: str) -> bytes:
@@ -33,7 +33,7 @@ class Signer:
     """
 
     def __init__(self, pem: str, source: str) -> None:
-        _need_cryptography()
+        _require_cryptography()
         from cryptography.exceptions import UnsupportedAlgorithm
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -43,7 +43,7 @@ class Signer:
         except (ValueError, TypeError, UnsupportedAlgorithm):
             key = None
         if not isinstance(key, Ed25519PrivateKey):
-            raise UsageError(f"{source} is not an unencrypted Ed25519 key: create one with {MAKE_ONE}")
+            raise UsageError(f"{source} is not an unencrypted Ed25519 key: create one with {KEYGEN_COMMAND}")
         self._key: Ed25519PrivateKey = key
 
     def sign(self, sequence: int, digest: str) -> str:
@@ -93,12 +93,12 @@ def check_signatures(entries: Iterable[Entry], public_key: Path) -> str:
 
     Raises UsageError if the key is invalid, and KeepstepError if a signature is wrong or there is none.
     """
-    _need_cryptography()
+    _require_cryptography()
     from cryptography.exceptions import InvalidSignature
 
     key, listed = _public_key(public_key), list(entries)
-    signed = [one for one in listed if one.kind == "note" and '"signature"' in one.body]
-    heads = [(one.sequence, one.value()) for one in signed if one.value().get("about") == ABOUT]
+    signed = [item for item in listed if item.kind == "note" and '"signature"' in item.body]
+    heads = [(item.sequence, item.value()) for item in signed if item.value().get("about") == ABOUT]
     for place, body in heads:
         sequence, digest = int(body["sequence"]), str(body["hash"])
         try:
@@ -131,7 +131,7 @@ def _public_key(path: Path) -> Ed25519PublicKey:
     return key
 
 
-def _need_cryptography() -> None:
+def _require_cryptography() -> None:
     try:
         import cryptography  # noqa: F401
     except ImportError:

@@ -16,12 +16,12 @@ from keepstep.ledger.store import Entry
 
 
 def live_status(
-    snapshot: Mapping[str, Any], book: IncidentBook, *, mode: str, started_s: float
+    snapshot: Mapping[str, Any], index: IncidentBook, *, mode: str, started_s: float
 ) -> dict[str, Any]:
     """Return the status of a running job. `started_s` is a Unix time."""
     over = snapshot["exit_code"] is not None
-    players = [_row(one, one["rank"], "playing", over) for one in snapshot["ranks"]]
-    spares = [_row(one, None, one.get("readiness") or "starting", over) for one in snapshot["spares"]]
+    rank_rows = [_row(item, item["rank"], "playing", over) for item in snapshot["ranks"]]
+    spares = [_row(item, None, item.get("readiness") or "starting", over) for item in snapshot["spares"]]
     waiting = snapshot.get("waiting")
     return {
         "job": snapshot["job"],
@@ -32,11 +32,11 @@ def live_status(
         "world_size": snapshot["world_size"],
         "generation": snapshot["generation"],
         # Ignore replacements that have no state yet, so that the job's step does not drop to 0.
-        "step": min((one["step"] for one in players if one["step"]), default=0),
+        "step": min((item["step"] for item in rank_rows if item["step"]), default=0),
         "published": snapshot["published"],
-        "workers": players + spares,
+        "workers": rank_rows + spares,
         **({"workers_not_shown": hidden} if (hidden := snapshot.get("ranks_not_shown")) else {}),
-        "nodes": _nodes(snapshot.get("nodes") or (), players, spares),
+        "nodes": _nodes(snapshot.get("nodes") or (), rank_rows, spares),
         "spares": _readiness(spares),
         "spares_wanted": snapshot.get("spares_wanted"),
         "slots_free": len(snapshot.get("free_slots") or ()),
@@ -51,8 +51,8 @@ def live_status(
         "protection": snapshot.get("protection"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
-        "incident": book.newest(),
-        "incidents": book.count(),
+        "incident": index.newest(),
+        "incidents": index.count(),
     }
 
 
@@ -63,12 +63,12 @@ def _unix_time_s(machine_s: float | None) -> int | None:
 
 def _nodes(
     nodes: Sequence[Mapping[str, Any]],
-    players: Iterable[Mapping[str, Any]],
+    rank_rows: Iterable[Mapping[str, Any]],
     spares: Iterable[Mapping[str, Any]],
 ) -> list[dict[str, Any]]:
     """List each node with its ranks and spares. `state` is the state of its agent, or None if unknown."""
     ranks: dict[str, list[int]] = {}
-    for row in players:
+    for row in rank_rows:
         ranks.setdefault(row["node"], []).append(row["rank"])
     waiting = Counter(row["node"] for row in spares)
     return [
@@ -112,7 +112,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
 
     `state` is "lost" if there is no end entry: the controller was killed or its machine went down.
     """
-    book = IncidentBook.from_entries(entries)
+    index = IncidentBook.from_entries(entries)
     job: dict[str, Any] = {}
     generation: dict[str, Any] = {}
     places: dict[int, dict[str, Any]] = {}
@@ -167,6 +167,6 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         "protection": None,
         "exit_code": exit_code,
         "reason": end.get("reason"),
-        "incident": book.newest(),
-        "incidents": book.count(),
+        "incident": index.newest(),
+        "incidents": index.count(),
     }

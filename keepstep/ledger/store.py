@@ -83,10 +83,10 @@ class Verification:
 
 def canonical(body: Mapping[str, Any]) -> str:
     """Return the canonical JSON text of a body: sorted keys, no spaces, ASCII only."""
-    return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False, default=_simpler)
+    return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False, default=_to_json)
 
 
-def _simpler(value: object) -> object:
+def _to_json(value: object) -> object:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, Mapping):
@@ -177,11 +177,11 @@ class Ledger:
 
 def restore(path: Path, entries: Sequence[Entry]) -> None:
     """Create a ledger from another ledger's entries, keeping their hashes unverified. Raises UsageError."""
-    draft = path.with_name(f".{path.name}.new")
-    draft.unlink(missing_ok=True)
-    db = _connect(draft, read_only=False)
+    temporary = path.with_name(f".{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    db = _connect(temporary, read_only=False)
     try:
-        _prepare(db, draft)
+        _prepare(db, temporary)
         with db:
             db.execute("BEGIN IMMEDIATE")
             db.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", map(row_of, entries))
@@ -191,7 +191,7 @@ def restore(path: Path, entries: Sequence[Entry]) -> None:
         raise _not_usable(path, error) from None
     finally:
         db.close()
-    draft.rename(path)
+    temporary.rename(path)
 
 
 def row_of(entry: Entry) -> tuple[int, int, str, str, str, str]:
@@ -268,9 +268,8 @@ def _connect(path: Path, *, read_only: bool) -> sqlite3.Connection:
     file = path.resolve()
     log = file.with_name(f"{file.name}-wal")
     for suffix in ("?mode=ro", "?mode=ro&immutable=1"):  # immutable: a finished ledger on a read-only disk
-        if (
-            "immutable" in suffix and log.exists() and log.stat().st_size
-        ):  # immutable mode would ignore the WAL
+        # Immutable mode would ignore the WAL.
+        if "immutable" in suffix and log.exists() and log.stat().st_size:
             raise UsageError(
                 f"cannot read {path} and its write-ahead log here: copy both to a writable directory"
             )

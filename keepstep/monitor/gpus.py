@@ -21,10 +21,10 @@ def cards(folder: Path = GPUS) -> tuple[Card, ...]:
     found: list[Card] = []
     if folder == GPUS:
         # Query in a thread, so that a hung driver does not block the caller.
-        asking = threading.Thread(target=_ask_driver, args=(found,), name="health-gpus", daemon=True)
-        asking.start()
-        asking.join(DRIVER_TIMEOUT_S)
-        if found and not asking.is_alive():
+        thread = threading.Thread(target=_query_driver, args=(found,), name="health-gpus", daemon=True)
+        thread.start()
+        thread.join(DRIVER_TIMEOUT_S)
+        if found and not thread.is_alive():
             return tuple(found)
     buses = sorted((bus_of(entry.name), entry) for entry in folder.glob("*:*"))
     return tuple(Card(index=index, bus=bus, uuid=_uuid(entry)) for index, (bus, entry) in enumerate(buses))
@@ -38,7 +38,7 @@ def bus_of(address: str) -> str:
     return f"{int(domain, 16):04x}:{bus}:{device}"
 
 
-def _ask_driver(found: list[Card]) -> None:
+def _query_driver(found: list[Card]) -> None:
     """Append the driver's GPUs to `found`. Appends nothing if the driver is missing or reports no PCI
     addresses.
     """
@@ -66,7 +66,7 @@ def _ask_driver(found: list[Card]) -> None:
 
 def _uuid(entry: Path) -> str:
     try:
-        said = _UUID.search((entry / "information").read_text(errors="replace"))
+        output = _UUID.search((entry / "information").read_text(errors="replace"))
     except OSError:
         return ""
-    return said[1] if said else ""
+    return output[1] if output else ""

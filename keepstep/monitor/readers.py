@@ -61,14 +61,14 @@ class FileLines:
     def _replaced(self) -> bool:
         """Return whether the path now refers to another file and the old one has been read to its end."""
         try:
-            there = os.stat(self._path)
+            current = os.stat(self._path)
         except OSError:
             return False
         if self._descriptor < 0:
             return True
         ours = os.fstat(self._descriptor)
         read_all = os.lseek(self._descriptor, 0, os.SEEK_CUR) >= ours.st_size
-        return read_all and (there.st_dev, there.st_ino) != (ours.st_dev, ours.st_ino)
+        return read_all and (current.st_dev, current.st_ino) != (ours.st_dev, ours.st_ino)
 
     def _read(self) -> Iterator[str]:
         left = MAX_READ_BYTES
@@ -118,11 +118,11 @@ class KernelRing:
             self._descriptor = -1
 
 
-MOST_BYTES = 16 << 20
+MAX_FETCH_BYTES = 16 << 20
 TIMEOUT_S = 10.0
 
 
-def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: Path | None = None) -> str:
+def fetch_text(where: str, *, headers: Mapping[str, str] | None = None, authority: Path | None = None) -> str:
     """Read text from a URL or local file, with size and time limits and without a proxy. Raises OSError.
 
     `authority` is the CA file used to verify an HTTPS server.
@@ -130,7 +130,7 @@ def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: 
     if not where.startswith(("http://", "https://")):
         descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block forever
         with os.fdopen(descriptor, "rb") as file:
-            return _bounded(file.read(MOST_BYTES + 1), where)
+            return _bounded(file.read(MAX_FETCH_BYTES + 1), where)
     context = ssl.create_default_context(cafile=authority) if authority is not None else None
     opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
@@ -141,7 +141,7 @@ def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: 
         with opener.open(
             urllib.request.Request(where, headers=dict(headers or {})), timeout=TIMEOUT_S
         ) as answer:
-            while len(data) <= MOST_BYTES and (part := answer.read1(1 << 16)):
+            while len(data) <= MAX_FETCH_BYTES and (part := answer.read1(1 << 16)):
                 data += part
                 if time.monotonic() > until_s:
                     raise TimeoutError(f"reading {where} timed out after {TIMEOUT_S:g} s")
@@ -151,6 +151,6 @@ def fetched(where: str, *, headers: Mapping[str, str] | None = None, authority: 
 
 
 def _bounded(data: bytes, where: str) -> str:
-    if len(data) > MOST_BYTES:
-        raise OSError(f"{where} is larger than {MOST_BYTES >> 20} MiB")
+    if len(data) > MAX_FETCH_BYTES:
+        raise OSError(f"{where} is larger than {MAX_FETCH_BYTES >> 20} MiB")
     return data.decode("utf-8", "replace")

@@ -19,9 +19,9 @@ from keepstep.monitor.source import NotHereError, Source
 
 MAX_WAITING = 2048  # queued signals; the oldest are dropped first
 MAX_SIGNALS = 256  # per message
-MAX_OF_A_POLL = 1024
+MAX_SIGNALS_PER_POLL = 1024
 DEADLINE_S = 20.0
-LOOK_S = 1.0
+POLL_S = 1.0
 CLOSE_TIMEOUT_S = 0.5
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class Watch:
         self._asked = frozenset(asked)
         self._deadline_s = deadline_s
         self._waiting: collections.deque[SignalSeen] = collections.deque(maxlen=MAX_WAITING)
-        self._runners = [_Runner(source, self._state, self._put) for source in sources]
+        self._runners = [_Runner(source, self._report_status, self._put) for source in sources]
         self._loop: asyncio.AbstractEventLoop | None = None
         self._filled = asyncio.Event()
         self._hanging: set[str] = set()
@@ -62,10 +62,10 @@ class Watch:
             while True:
                 # In Python 3.11, wait_for swallows a cancellation that coincides with the event.
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_S):
+                    async with asyncio.timeout(POLL_S):
                         await self._filled.wait()
                 self._filled.clear()
-                self._look_for_hangs(time.monotonic())
+                self._check_for_hangs(time.monotonic())
                 while self._waiting:
                     count = min(MAX_SIGNALS, len(self._waiting))
                     send(
@@ -86,14 +86,14 @@ class Watch:
     def _put(self, signals: Iterable[SignalSeen]) -> None:
         loop = self._loop
         for count, signal in enumerate(signals):
-            if count >= MAX_OF_A_POLL:
+            if count >= MAX_SIGNALS_PER_POLL:
                 break
             self._waiting.append(signal)
         if loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop has been closed
                 loop.call_soon_threadsafe(self._filled.set)
 
-    def _state(self, source: str, severity: str, detail: str) -> None:
+    def _report_status(self, source: str, severity: str, detail: str) -> None:
         """Report the status of a source itself."""
         if severity != "info" or (detail.startswith("requires") and source in self._asked):
             self._say(f"health source {source}: {detail}", "warning")
@@ -107,16 +107,16 @@ class Watch:
             ]
         )
 
-    def _look_for_hangs(self, now_s: float) -> None:
+    def _check_for_hangs(self, now_s: float) -> None:
         for runner in self._runners:
             began_s, name = runner.began_s, runner.source.name
             hangs = began_s is not None and now_s - began_s > self._deadline_s
             if hangs and name not in self._hanging:
                 self._hanging.add(name)
-                self._state(name, "warn", f"has not responded for {self._deadline_s:g} s")
+                self._report_status(name, "warn", f"has not responded for {self._deadline_s:g} s")
             elif not hangs and name in self._hanging:
                 self._hanging.discard(name)
-                self._state(name, "info", "is responding again")
+                self._report_status(name, "info", "is responding again")
 
 
 class _Runner:
@@ -131,7 +131,7 @@ class _Runner:
         self.source = source
         self.stop = threading.Event()
         self.began_s: float | None = None
-        self._state, self._put = state, put
+        self._report_status, self._put = state, put
         self._failing = ""
         self.thread = threading.Thread(target=self._run, name=f"health-{source.name}", daemon=True)
 
@@ -139,15 +139,15 @@ class _Runner:
         try:
             self.began_s = time.monotonic()
             self.source.start()
-            self._state(self.source.name, "info", "running")
+            self._report_status(self.source.name, "info", "running")
             while not self.stop.is_set():
                 self._poll()
                 self.stop.wait(self.source.interval_s)
         except NotHereError as error:
-            self._state(self.source.name, "info", f"requires {error}")
+            self._report_status(self.source.name, "info", f"requires {error}")
         except Exception as error:
             log.debug("health source %s", self.source.name, exc_info=True)
-            self._state(self.source.name, "warn", f"cannot start: {_words(error)}")
+            self._report_status(self.source.name, "warn", f"cannot start: {_describe(error)}")
         finally:
             self.began_s = None
             try:
@@ -161,16 +161,16 @@ class _Runner:
             self._put(list(self.source.poll(self.began_s)))
         except Exception as error:  # keep polling; each distinct error is reported once
             log.debug("health source %s", self.source.name, exc_info=True)
-            if (words := _words(error)) != self._failing:
-                self._failing = words
-                self._state(self.source.name, "warn", f"failed: {words}")
+            if (description := _describe(error)) != self._failing:
+                self._failing = description
+                self._report_status(self.source.name, "warn", f"failed: {description}")
         else:
             if self._failing:
                 self._failing = ""
-                self._state(self.source.name, "info", "running again")
+                self._report_status(self.source.name, "info", "running again")
         finally:
             self.began_s = None
 
 
-def _words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}".splitlines()[0][:200]

@@ -58,31 +58,31 @@ def _month(arguments: argparse.Namespace) -> int:
         ranks=arguments.ranks, spares=arguments.spares, days=arguments.days, seed=arguments.seed or 1
     )
     try:
-        came = MonthCluster(month, print if arguments.trace else lambda text: None).run()
+        result = MonthCluster(month, print if arguments.trace else lambda text: None).run()
     except (Violation, InvariantError) as broken:
         print(f"FAILED: {broken}")
         return 1
     figures = {
-        "month_failures": came.failure_count,
-        "month_incidents": came.incidents,
-        "month_generations": came.generations,
-        "month_events": came.events,
-        "month_stalled_s": came.stalled_s,
-        "month_least_spares": came.least_spares,
-        "month_slowest_decision_s": came.slowest_decision_s,
-        "month_wall_s": came.took_s,
-        "month_memory_gb": came.peak_bytes / 1e9,
+        "month_failures": result.failure_count,
+        "month_incidents": result.incidents,
+        "month_generations": result.generations,
+        "month_events": result.events,
+        "month_stalled_s": result.stalled_s,
+        "month_least_spares": result.least_spares,
+        "month_slowest_decision_s": result.slowest_decision_s,
+        "month_wall_s": result.took_s,
+        "month_memory_gb": result.peak_bytes / 1e9,
     }
     if arguments.json:
         print(json.dumps(figures))
         return 0
     print(
-        f"{month.days:g} days of {month.ranks} ranks and {month.spares} spares: {came.failure_count} failures "
-        f"({', '.join(f'{name} {count}' for name, count in came.failures.most_common())}), "
-        f"{came.incidents} incidents, training stalled for {came.stalled_s:.0f} s "
-        f"({came.stalled_s / (month.days * DAY_S):.3%}), at least {came.least_spares} spares were ready; "
-        f"{came.events} events in {came.took_s:.1f} s, {came.peak_bytes / 1e9:.2f} GB, slowest decision "
-        f"{came.slowest_decision_s * 1e3:.1f} ms: all invariants held"
+        f"{month.days:g} days of {month.ranks} ranks and {month.spares} spares: {result.failure_count} failures "
+        f"({', '.join(f'{name} {count}' for name, count in result.failures.most_common())}), "
+        f"{result.incidents} incidents, training stalled for {result.stalled_s:.0f} s "
+        f"({result.stalled_s / (month.days * DAY_S):.3%}), at least {result.least_spares} spares were ready; "
+        f"{result.events} events in {result.took_s:.1f} s, {result.peak_bytes / 1e9:.2f} GB, slowest decision "
+        f"{result.slowest_decision_s * 1e3:.1f} ms: all invariants held"
     )
     return 0
 

@@ -16,38 +16,38 @@ from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Violation
 
-MOST = 3
+MAX_JOBS = 3
 
 
-class Fills:
+class BackfillJobs:
     """Tracks running backfill jobs. Uses its own random generator, so that it does not perturb the scenario."""
 
     def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
-        self._rng = Random(cluster.story.seed ^ 0xF111)
+        self._rng = Random(cluster.scenario.seed ^ 0xF111)
         self._runs: dict[tuple[str, int], tuple[int, int]] = {}  # (node, slot) -> (job, run)
         self._members: set[int] = set()
         self.started = 0
 
     def queue(self) -> None:
         """Schedule random backfill submissions within the first five seconds."""
-        if self._rng.random() < 0.5 and not self._cluster.story.cues:
-            for number in range(self._rng.randint(1, MOST)):
+        if self._rng.random() < 0.5 and not self._cluster.scenario.cues:
+            for number in range(self._rng.randint(1, MAX_JOBS)):
                 event = BackfillAdded(
                     command=("job", str(number)), directory="", priority=self._rng.randint(-1, 1)
                 )
                 after_s = self._rng.random() * self._rng.choice((1.0, 5.0))
-                self._cluster.agenda.after(after_s, partial(self._add, event))
+                self._cluster.event_queue.after(after_s, partial(self._add, event))
 
     def _add(self, event: BackfillAdded) -> None:
         if self._cluster.controller is not None:  # otherwise the request fails
-            self._cluster.hear(event)
+            self._cluster.dispatch(event)
 
     def known(self, node: str) -> dict[int, int]:
         """Return the running backfill jobs that a node's agent reports when it connects."""
         return {fill: run for (at, _), (fill, run) in self._runs.items() if at == node}
 
-    def carry_out(self, action: StartBackfill | StopBackfill) -> None:
+    def execute(self, action: StartBackfill | StopBackfill) -> None:
         """Execute an action on the agent."""
         cluster = self._cluster
         if isinstance(action, StartBackfill):
@@ -60,27 +60,27 @@ class Fills:
             self.started += 1
             if self._rng.random() < 0.3:
                 lasts_s = 10.0 * self._rng.random()
-                cluster.agenda.after(lasts_s, partial(self._end, here, action.fill, action.run, 0))
+                cluster.event_queue.after(lasts_s, partial(self._end, here, action.fill, action.run, 0))
             return
         run = action.fill, action.run
         place = next((at for at, here in self._runs.items() if at[0] == action.node and here == run), None)
         if place is not None:
-            cluster.agenda.after(self._rng.random(), partial(self._end, place, *run, -15))
+            cluster.event_queue.after(self._rng.random(), partial(self._end, place, *run, -15))
             return
-        self._tell(action.node, BackfillEnded(fill=action.fill, run=action.run, status=None))
+        self._report(action.node, BackfillEnded(fill=action.fill, run=action.run, status=None))
 
     def _end(self, place: tuple[str, int], fill: int, run: int, status: int) -> None:
         if self._runs.get(place) == (fill, run):
             del self._runs[place]
-            self._cluster.tell(f"backfill job {fill} exits on {place}")
-            self._tell(place[0], BackfillEnded(fill=fill, run=run, status=status))
+            self._cluster.log(f"backfill job {fill} exits on {place}")
+            self._report(place[0], BackfillEnded(fill=fill, run=run, status=status))
 
-    def _tell(self, node: str, event: BackfillEnded) -> None:
+    def _report(self, node: str, event: BackfillEnded) -> None:
         cluster = self._cluster
-        if cluster.reach.away(node):
-            cluster.reach.hold(node, lambda: cluster.hear(event))
+        if cluster.reachability.away(node):
+            cluster.reachability.hold(node, lambda: cluster.dispatch(event))
         elif node in cluster.channels:
-            cluster.deliver(event, Channel(cluster.agenda))
+            cluster.deliver(event, Channel(cluster.event_queue))
 
     def lose(self, node: str) -> None:
         """Forget the backfill jobs of a node whose machine or agent has died."""

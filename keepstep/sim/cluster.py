@@ -46,18 +46,18 @@ from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Generation
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.sim import api
-from keepstep.sim.backfill import Fills
-from keepstep.sim.collectives import Room
-from keepstep.sim.event_queue import Agenda, Channel
-from keepstep.sim.faults import befall, on_cue
+from keepstep.sim.backfill import BackfillJobs
+from keepstep.sim.collectives import Communicator
+from keepstep.sim.event_queue import Channel, EventQueue
+from keepstep.sim.faults import inject_fault, on_cue
 from keepstep.sim.invariants import Invariants, Violation
-from keepstep.sim.migration import ask_for_moves, take_order
-from keepstep.sim.nodes import Reach, answer_probe, joined, page_published, parked_again
+from keepstep.sim.migration import handle_migration_action, schedule_migrations
+from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_idle
 from keepstep.sim.scenario import Story
 from keepstep.sim.virtual_worker import VirtualWorker
 
-PATIENCE_S = 3000.0
-MOST_EVENTS = 30_000
+LIVENESS_TIMEOUT_S = 3000.0
+MAX_EVENTS = 30_000
 
 
 class Cluster:
@@ -65,47 +65,47 @@ class Cluster:
 
     def __init__(
         self,
-        story: Story,
+        scenario: Story,
         worker_machine: type[WorkerMachine] = WorkerMachine,
         job_machine: type[JobMachine] = JobMachine,
         trace: list[str] | None = None,
     ) -> None:
-        self.story = story
+        self.scenario = scenario
         self.worker_machine = worker_machine
         self.job_machine = job_machine
         self.trace = trace
-        self.rng = Random(story.seed ^ 0x5EED)
-        self.agenda = Agenda()
-        self.invariants = Invariants(story.shards)
+        self.rng = Random(scenario.seed ^ 0x5EED)
+        self.event_queue = EventQueue()
+        self.invariants = Invariants(scenario.shards)
         self.crash_pending = False
-        self.ticket = 0
+        self.timer_id = 0
         self.ledger: list[Persist] = []
         self.workers: dict[int, VirtualWorker] = {}
-        self.rooms: dict[int, Room] = {}
-        slots = story.world_size + story.spares + story.free_slots
-        self.nodes = {"n0": slots} if story.nodes == 1 else {"n0": (slots + 1) // 2, "n1": slots // 2}
-        if story.nodes == 2 and any(mishap.kind in ("node", "cut") for mishap in story.mishaps):
+        self.communicators: dict[int, Communicator] = {}
+        slots = scenario.world_size + scenario.spares + scenario.free_slots
+        self.nodes = {"n0": slots} if scenario.nodes == 1 else {"n0": (slots + 1) // 2, "n1": slots // 2}
+        if scenario.nodes == 2 and any(fault.kind in ("node", "cut") for fault in scenario.faults):
             self.nodes = {"n0": slots, "n1": slots}
         self.config = JobConfig(
-            world_size=story.world_size,
-            spares=story.spares,
+            world_size=scenario.world_size,
+            spares=scenario.spares,
             max_restarts=1_000,
             same_failure_limit=1_000,
             start_failure_limit=1_000,
             same_map_limit=100,
             nodes=len(self.nodes),
             # Spread the ranks, so that losing a node always loses some.
-            ranks_per_node=-(-story.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0,
+            ranks_per_node=-(-scenario.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0,
         )
         self.controller: JobMachine | None = job_machine(self.config)
-        self.channels = {node: Channel(self.agenda) for node in self.nodes}
-        self.reach = Reach(self)
-        self.fills = Fills(self)
+        self.channels = {node: Channel(self.event_queue) for node in self.nodes}
+        self.reachability = Reachability(self)
+        self.fills = BackfillJobs(self)
         self.outbox: list[Callable[[], None]] = []
-        self.mishaps = list(story.mishaps)
-        self.cues = list(story.cues)
+        self.faults = list(scenario.faults)
+        self.cues = list(scenario.cues)
         self.events = 0
-        self.last_mishap_s = 0.0
+        self.last_fault_s = 0.0
         self.end: EndJob | None = None
 
     # ---- running --------------------------------------------------------------------------------
@@ -113,19 +113,19 @@ class Cluster:
     def run(self) -> EndJob:
         """Run to the end. Safety must hold during the faults, and training must finish after they stop."""
         for node in self.nodes:
-            self._send(self.channels[node], partial(self.hear, joined(self, node)))
+            self._send(self.channels[node], partial(self.dispatch, joined(self, node)))
         self.fills.queue()
-        ask_for_moves(self)
+        schedule_migrations(self)
         while self.end is None:
-            while self.mishaps and self.mishaps[0].at_event <= self.events:
-                befall(self, self.mishaps.pop(0))
-            if not self.agenda.run_next():
+            while self.faults and self.faults[0].at_event <= self.events:
+                inject_fault(self, self.faults.pop(0))
+            if not self.event_queue.run_next():
                 raise Violation(
-                    f"deadlock: no events are pending and training has not resumed ({self._picture()})"
+                    f"deadlock: no events are pending and training has not resumed ({self._describe_state()})"
                 )
             self.events += 1
-            if self.agenda.now_s - self.last_mishap_s > PATIENCE_S or self.events > MOST_EVENTS:
-                raise Violation(f"training did not resume after the last fault ({self._picture()})")
+            if self.event_queue.now_s - self.last_fault_s > LIVENESS_TIMEOUT_S or self.events > MAX_EVENTS:
+                raise Violation(f"training did not resume after the last fault ({self._describe_state()})")
         self._check_end(self.end)
         return self.end
 
@@ -137,7 +137,7 @@ class Cluster:
         state = self.controller.state
         last = [*newest.ranks, *state.cut_short.values()]
         excused = state.finishing and any(
-            (self.workers[number].status or 0) < 0 or self.workers[number].node in self.reach.cut
+            (self.workers[number].status or 0) < 0 or self.workers[number].node in self.reachability.cut
             for number in last
         )
         if end.exit_code != 0 and not excused:
@@ -147,12 +147,12 @@ class Cluster:
         if not finished:
             raise Violation("the job succeeded, but no worker passed the last commit barrier")
         for worker in finished:
-            if worker.content is None or worker.torn or len(worker.content) != self.story.steps:
+            if worker.content is None or worker.torn or len(worker.content) != self.scenario.steps:
                 raise Violation(
-                    f"worker {worker.number} ended with {worker.content}, not with {self.story.steps} steps"
+                    f"worker {worker.number} ended with {worker.content}, not with {self.scenario.steps} steps"
                 )
 
-    def _picture(self) -> str:
+    def _describe_state(self) -> str:
         if self.controller is None:
             return "no controller"
         workers = {
@@ -163,17 +163,17 @@ class Cluster:
 
     # ---- randomness and time --------------------------------------------------------------------
 
-    def delay(self, most_s: float) -> float:
-        """Draw a delay that is usually below `most_s` but sometimes five times longer, to exercise all
+    def delay(self, max_s: float) -> float:
+        """Draw a delay that is usually below `max_s` but sometimes five times longer, to exercise all
         orderings.
         """
         part = self.rng.random()
-        return most_s * (part if self.rng.random() < 0.8 else 5.0 * part)
+        return max_s * (part if self.rng.random() < 0.8 else 5.0 * part)
 
     def chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def later(self, worker: api.Worker, delay_s: float, errand: Callable[[], None]) -> None:
+    def later(self, worker: api.Worker, delay_s: float, callback: Callable[[], None]) -> None:
         """Schedule a callback in a worker. It is dropped if the worker has died, and deferred while it is
         stopped.
         """
@@ -182,34 +182,34 @@ class Cluster:
             if not worker.alive:
                 return
             if worker.stopped:
-                worker.backlog.append(errand)
+                worker.backlog.append(callback)
             else:
-                errand()
+                callback()
 
-        self.agenda.after(delay_s, run)
+        self.event_queue.after(delay_s, run)
 
-    def tell(self, text: str) -> None:
+    def log(self, text: str) -> None:
         if self.trace is not None:
-            self.trace.append(f"{self.agenda.now_s:9.3f}  {text}")
+            self.trace.append(f"{self.event_queue.now_s:9.3f}  {text}")
         for cue in [cue for cue in self.cues if cue.line in text]:
             self.cues.remove(cue)
-            self.agenda.after(0.0, partial(on_cue, self, cue, text))
+            self.event_queue.after(0.0, partial(on_cue, self, cue, text))
 
     # ---- messages -------------------------------------------------------------------------------
 
     def report(self, worker: api.Worker, event: Event) -> None:
         """Send a worker's event to the controller through its agent, preserving order."""
-        if worker.node in self.reach.cut:
+        if worker.node in self.reachability.cut:
             return  # after the partition, the worker resends it or learns what happened
-        if self.reach.away(worker.node):
-            self.reach.hold(worker.node, lambda: self.deliver(event, worker.channel))
+        if self.reachability.away(worker.node):
+            self.reachability.hold(worker.node, lambda: self.deliver(event, worker.channel))
         else:
             self.deliver(event, worker.channel)
 
     def deliver(self, event: Event, channel: Channel) -> None:
-        channel.send(self.delay(0.01), lambda: self.hear(event))
+        channel.send(self.delay(0.01), lambda: self.dispatch(event))
 
-    def hear(self, event: Event) -> None:
+    def dispatch(self, event: Event) -> None:
         """Pass an event to the controller's state machine and execute the actions."""
         if self.end is not None:
             return
@@ -218,44 +218,44 @@ class Cluster:
             if not isinstance(
                 event, (AgentJoined, AgentDisconnected, HeartbeatLate, HeartbeatMissed, ProbeAnswered)
             ):
-                self.outbox.append(lambda: self.hear(event))
+                self.outbox.append(lambda: self.dispatch(event))
             return
-        actions = self.controller.step(event, self.agenda.now_s)
+        actions = self.controller.step(event, self.event_queue.now_s)
         if not isinstance(event, Ticked):
-            self._tell_event(event)
+            self._log_event(event)
         if self.crash_pending and actions:
             # Crash partway through executing the actions.
             self.crash_pending = False
-            self._carry_out(actions[: self.rng.randint(0, len(actions))])
+            self._execute(actions[: self.rng.randint(0, len(actions))])
             if self.end is None:
                 self.crash_controller()
             return
-        self._carry_out(actions)
-        self._set_alarm()
+        self._execute(actions)
+        self._set_timer()
 
-    def _tell_event(self, event: Event) -> None:
+    def _log_event(self, event: Event) -> None:
         if isinstance(event, WorkerExited):
             ends = "exited" if event.gone else "is exiting"
-            self.tell(f"controller learns that w{event.worker} {ends} with status {event.status}")
+            self.log(f"controller learns that w{event.worker} {ends} with status {event.status}")
         elif isinstance(event, WorkerSuspected):
-            self.tell(f"controller learns that w{event.worker} is suspected: {event.reason}")
+            self.log(f"controller learns that w{event.worker} is suspected: {event.reason}")
 
-    def _set_alarm(self) -> None:
+    def _set_timer(self) -> None:
         if self.controller is None or self.end is not None:
             return
-        self.ticket += 1
-        due_s = self.controller.next_deadline_s(self.agenda.now_s)
+        self.timer_id += 1
+        due_s = self.controller.next_deadline_s(self.event_queue.now_s)
         if due_s is not None:
-            ticket = self.ticket
-            self.agenda.at(due_s, lambda: self._alarm(ticket))
+            timer_id = self.timer_id
+            self.event_queue.at(due_s, lambda: self._on_timer(timer_id))
 
-    def _alarm(self, ticket: int) -> None:
-        if ticket == self.ticket and self.controller is not None:
-            self.hear(Ticked())
+    def _on_timer(self, timer_id: int) -> None:
+        if timer_id == self.timer_id and self.controller is not None:
+            self.dispatch(Ticked())
 
     # ---- executing controller actions -----------------------------------------------------------
 
-    def _carry_out(self, actions: Sequence[Action]) -> None:
+    def _execute(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
                 case Persist():
@@ -274,14 +274,13 @@ class Cluster:
                 case Probe():
                     answer_probe(self, action)
                 case StartWorker():
-                    if (
-                        action.node in self.channels
-                    ):  # otherwise the node is lost, which the controller will learn
+                    # Otherwise the node is lost, which the controller will learn.
+                    if action.node in self.channels:
                         self._to_node(action.node, partial(self._start, action))
                 case StartBackfill() | StopBackfill():
-                    self._to_node(action.node, partial(self.fills.carry_out, action))
+                    self._to_node(action.node, partial(self.fills.execute, action))
                 case ServeMigration() | Prepare():
-                    self._to_worker(action.worker, partial(take_order, action))
+                    self._to_worker(action.worker, partial(handle_migration_action, action))
                 case StandBy():
                     self._to_worker(action.worker, lambda w: w.stand_by())
                 case Release():
@@ -290,31 +289,31 @@ class Cluster:
                 case KillWorker():
                     self._to_process(action.worker)
                 case Log():
-                    self.tell(f"controller: {action.text}")
+                    self.log(f"controller: {action.text}")
                 case EndJob():
-                    self.tell(f"the job ends with code {action.exit_code}: {action.reason}")
+                    self.log(f"the job ends with code {action.exit_code}: {action.reason}")
                     self.end = action
 
-    def _send(self, channel: Channel, errand: Callable[[], None]) -> None:
+    def _send(self, channel: Channel, callback: Callable[[], None]) -> None:
         controller = self.controller
 
         def arrive() -> None:
             if self.controller is controller:  # a dead controller's undelivered messages are lost
-                errand()
+                callback()
 
         channel.send(self.delay(0.01), arrive)
 
-    def _to_node(self, node: str, errand: Callable[[], None]) -> None:
+    def _to_node(self, node: str, callback: Callable[[], None]) -> None:
         # Drop messages to a disconnected agent. The core resends them when it reconnects.
-        if node in self.channels and not self.reach.away(node):
-            self._send(self.channels[node], errand)
+        if node in self.channels and not self.reachability.away(node):
+            self._send(self.channels[node], callback)
 
-    def _to_worker(self, number: int, errand: Callable[[VirtualWorker], None]) -> None:
+    def _to_worker(self, number: int, callback: Callable[[VirtualWorker], None]) -> None:
         worker = self.workers.get(number)
         if worker is not None:
             self._to_node(
                 worker.node,
-                lambda: self.later(worker, self.delay(0.01), lambda: errand(worker)),
+                lambda: self.later(worker, self.delay(0.01), lambda: callback(worker)),
             )
 
     def _to_process(self, number: int) -> None:
@@ -323,13 +322,15 @@ class Cluster:
         if worker is not None:
             self._to_node(
                 worker.node,
-                lambda: self.agenda.after(self.delay(0.5), lambda: self.exit(worker, -9)),
+                lambda: self.event_queue.after(self.delay(0.5), lambda: self.exit(worker, -9)),
             )
 
-    def _announce(self, node: str, told: Announce) -> None:
+    def _announce(self, node: str, announced: Announce) -> None:
         for worker in list(self.workers.values()):
             if worker.alive and worker.node == node:
-                self.later(worker, self.delay(0.01), partial(worker.interrupt, told.generation, told.ahead))
+                self.later(
+                    worker, self.delay(0.01), partial(worker.interrupt, announced.generation, announced.ahead)
+                )
 
     def _start(self, action: StartWorker) -> None:
         if action.worker in self.workers:
@@ -345,11 +346,11 @@ class Cluster:
             raise Violation(f"worker {action.worker} started on the slot of live worker {taken[0]}")
         worker = VirtualWorker(self, self.worker_machine(action.worker), action.node, action.slot)
         self.workers[action.worker] = worker
-        self.tell(f"w{worker.number} starts on slot {action.slot} of {action.node}: {action.reason}")
+        self.log(f"w{worker.number} starts on slot {action.slot} of {action.node}: {action.reason}")
         self.later(worker, self.delay(0.5), worker.reach_init)
 
-    def room(self, generation: Generation) -> Room:
-        return self.rooms.setdefault(generation.number, Room(self, generation))
+    def communicator(self, generation: Generation) -> Communicator:
+        return self.communicators.setdefault(generation.number, Communicator(self, generation))
 
     # ---- exits and crashes ----------------------------------------------------------------------
 
@@ -357,49 +358,48 @@ class Cluster:
         if not worker.alive:
             return
         worker.alive, worker.status = False, status
-        if worker.room is not None:
-            worker.room.leave(worker)
-        self.tell(f"w{worker.number} exits (status {status})")
+        if worker.communicator is not None:
+            worker.communicator.leave(worker)
+        self.log(f"w{worker.number} exits (status {status})")
         event = WorkerExited(
             worker=worker.number,
             status=status,
             step=worker.machine.step_count,
             phase="DONE" if worker.finished else "GATE",  # enough for the job's shutdown logic
-            published=page_published(self, worker),
+            published=published_step(self, worker),
         )
-        channel = Channel(self.agenda) if status < 0 else worker.channel
-        if self.reach.away(worker.node):
-            self.reach.hold(worker.node, lambda: self.deliver(event, channel))
+        channel = Channel(self.event_queue) if status < 0 else worker.channel
+        if self.reachability.away(worker.node):
+            self.reachability.hold(worker.node, lambda: self.deliver(event, channel))
         elif worker.node in self.channels:
-            if (
-                status < 0 and self.story.seed % 3
-            ):  # the agent sees the exit begin before the kernel finishes teardown
-                self.hear(replace(event, gone=False))
+            # The agent sees the exit begin before the kernel finishes teardown.
+            if status < 0 and self.scenario.seed % 3:
+                self.dispatch(replace(event, gone=False))
             self.deliver(event, channel)
 
     def crash_controller(self) -> None:
-        self.tell("*** the controller crashes")
+        self.log("*** the controller crashes")
         self.controller = None
-        self.ticket += 1
-        self.agenda.after(self.delay(1.0), self._restart_controller)
+        self.timer_id += 1
+        self.event_queue.after(self.delay(1.0), self._restart_controller)
 
-    def _say_again(self) -> None:
+    def _resend_resumed(self) -> None:
         """Resend the Resumed reports of the latest generation, which the crashed controller may have missed."""
         newest = self.controller.state.newest if self.controller is not None else None
         for worker in list(self.workers.values()):
             back = newest is not None and worker.alive and worker.resumed_in == newest.number
-            if back and worker.node in self.channels and not self.reach.away(worker.node):
+            if back and worker.node in self.channels and not self.reachability.away(worker.node):
                 step = worker.machine.step_count
-                self.hear(Resumed(worker=worker.number, generation=worker.resumed_in, step=step))
+                self.dispatch(Resumed(worker=worker.number, generation=worker.resumed_in, step=step))
 
     def _restart_controller(self) -> None:
-        self.tell("the controller restarts and reads its ledger")
+        self.log("the controller restarts and reads its ledger")
         self.controller = self.job_machine.resume(self.config, self.ledger)
         for node in self.channels:
-            if not self.reach.away(node):
-                self.hear(joined(self, node))
-                parked_again(self, node)
-        self._say_again()
+            if not self.reachability.away(node):
+                self.dispatch(joined(self, node))
+                resend_idle(self, node)
+        self._resend_resumed()
         outbox, self.outbox = self.outbox, []
         for message in outbox:
             message()

@@ -17,7 +17,7 @@ FAILURE_AFTER_COMPLETION = 0.5
 CONNECT_TIMEOUT_S = 15.0
 
 
-class Room:
+class Communicator:
     """The store and the connections of one generation."""
 
     def __init__(self, cluster: api.Cluster, generation: Generation) -> None:
@@ -31,9 +31,8 @@ class Room:
         self.waiting: dict[int, int] = {}
         self.serving: dict[int, api.Worker] = {}
         self.receiving: dict[int, tuple[int, ...]] = {}
-        self.holding: dict[
-            tuple[int, int], set[int]
-        ] = {}  # (plan, step) -> sources whose targets hold that step
+        # (plan, step) -> sources whose targets hold that step.
+        self.holding: dict[tuple[int, int], set[int]] = {}
 
     @property
     def broken(self) -> bool:
@@ -122,7 +121,7 @@ class Room:
             for number in self.generation.ranks:
                 member = self.arrived[number]
                 if kind == "gate":
-                    self._deliver(member, lambda room, m=member: m.gate_passed(result))
+                    self._deliver(member, lambda communicator, m=member: m.barrier_passed(result))
                 else:
                     self._deliver(member, member.gradients_completed)
 

@@ -5,42 +5,42 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
-Errand = Callable[[], None]
+Callback = Callable[[], None]
 
 
-class Agenda:
+class EventQueue:
     """Callbacks ordered by time. Those with equal times run in insertion order."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self._queue: list[tuple[float, int, Errand]] = []
+        self._queue: list[tuple[float, int, Callback]] = []
         self._entries = 0
 
-    def at(self, time_s: float, errand: Errand) -> None:
+    def at(self, time_s: float, callback: Callback) -> None:
         self._entries += 1
-        heapq.heappush(self._queue, (max(time_s, self.now_s), self._entries, errand))
+        heapq.heappush(self._queue, (max(time_s, self.now_s), self._entries, callback))
 
-    def after(self, delay_s: float, errand: Errand) -> None:
-        self.at(self.now_s + delay_s, errand)
+    def after(self, delay_s: float, callback: Callback) -> None:
+        self.at(self.now_s + delay_s, callback)
 
     def run_next(self) -> bool:
         """Run the earliest callback. Return False if the queue is empty."""
         if not self._queue:
             return False
-        self.now_s, _, errand = heapq.heappop(self._queue)
-        errand()
+        self.now_s, _, callback = heapq.heappop(self._queue)
+        callback()
         return True
 
 
 class Channel:
     """A FIFO channel from one sender to one receiver, with per-message delays."""
 
-    __slots__ = ("_agenda", "_last_s")
+    __slots__ = ("_event_queue", "_last_s")
 
-    def __init__(self, agenda: Agenda) -> None:
-        self._agenda = agenda
+    def __init__(self, event_queue: EventQueue) -> None:
+        self._event_queue = event_queue
         self._last_s = 0.0
 
-    def send(self, delay_s: float, errand: Errand) -> None:
-        self._last_s = max(self._last_s, self._agenda.now_s + delay_s)
-        self._agenda.at(self._last_s, errand)
+    def send(self, delay_s: float, callback: Callback) -> None:
+        self._last_s = max(self._last_s, self._event_queue.now_s + delay_s)
+        self._event_queue.at(self._last_s, callback)

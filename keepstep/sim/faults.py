@@ -4,81 +4,81 @@ from __future__ import annotations
 
 from keepstep.core.events import WorkerSuspected
 from keepstep.sim import api
-from keepstep.sim.nodes import cut_node, lose_node, page_published, restart_agent
-from keepstep.sim.scenario import Cue, Mishap
+from keepstep.sim.nodes import lose_node, partition_node, published_step, restart_agent
+from keepstep.sim.scenario import Cue, Fault
 
-NODE_MISHAPS = {"node": lose_node, "cut": cut_node, "agent": restart_agent}
+NODE_FAULTS = {"node": lose_node, "cut": partition_node, "agent": restart_agent}
 
 
-def befall(cluster: api.Cluster, mishap: Mishap) -> None:
-    cluster.last_mishap_s = cluster.agenda.now_s
-    if mishap.kind == "controller":
+def inject_fault(cluster: api.Cluster, fault: Fault) -> None:
+    cluster.last_fault_s = cluster.event_queue.now_s
+    if fault.kind == "controller":
         cluster.crash_pending = True
         return
-    if mishap.kind in NODE_MISHAPS:
-        NODE_MISHAPS[mishap.kind](cluster)
+    if fault.kind in NODE_FAULTS:
+        NODE_FAULTS[fault.kind](cluster)
         return
-    worker = choose(cluster, mishap)
+    worker = choose(cluster, fault)
     if worker is not None:
-        strike(cluster, worker, mishap.kind)
+        inject_worker_fault(cluster, worker, fault.kind)
 
 
 def on_cue(cluster: api.Cluster, cue: Cue, line: str) -> None:
-    cluster.last_mishap_s = cluster.agenda.now_s
+    cluster.last_fault_s = cluster.event_queue.now_s
     match cue.kind:
         case "controller":
             cluster.crash_controller()
         case "node" | "cut" | "agent":
-            NODE_MISHAPS[cue.kind](cluster)
+            NODE_FAULTS[cue.kind](cluster)
         case _:
             number = int(line.split()[0][1:]) if cue.worker is None else cue.worker
-            strike(cluster, cluster.workers[number], cue.kind)
+            inject_worker_fault(cluster, cluster.workers[number], cue.kind)
 
 
-def strike(cluster: api.Cluster, worker: api.Worker, kind: str) -> None:
-    cluster.tell(f"*** {kind} w{worker.number} ({worker.machine.phase}@{worker.machine.step_count})")
+def inject_worker_fault(cluster: api.Cluster, worker: api.Worker, kind: str) -> None:
+    cluster.log(f"*** {kind} w{worker.number} ({worker.machine.phase}@{worker.machine.step_count})")
     match kind:
         case "kill":
             cluster.exit(worker, -9)
         case "stop":
             worker.stopped = True
             suspect(cluster, worker, 0.5 + cluster.delay(0.5), "stopped (state T)")
-            cluster.agenda.after(cluster.delay(2.0), lambda: wake(cluster, worker))
+            cluster.event_queue.after(cluster.delay(2.0), lambda: wake(cluster, worker))
         case "suspect":
             suspect(cluster, worker, 0.0, "no apparent progress")
         case "flaky":
-            if worker.room is not None and worker.number in worker.room.waiting:
-                worker.room.fail_one(worker)
+            if worker.communicator is not None and worker.number in worker.communicator.waiting:
+                worker.communicator.fail_one(worker)
 
 
 def suspect(cluster: api.Cluster, worker: api.Worker, after_s: float, reason: str) -> None:
     def suspect() -> None:
         if worker.alive and (worker.stopped or after_s == 0.0) and worker.node in cluster.channels:
             event = WorkerSuspected(
-                worker=worker.number, reason=reason, published=page_published(cluster, worker)
+                worker=worker.number, reason=reason, published=published_step(cluster, worker)
             )
             cluster.deliver(event, cluster.channels[worker.node])
-            cluster.agenda.after(5.0, suspect)
+            cluster.event_queue.after(5.0, suspect)
 
-    cluster.agenda.after(after_s, suspect)
+    cluster.event_queue.after(after_s, suspect)
 
 
 def wake(cluster: api.Cluster, worker: api.Worker) -> None:
     worker.stopped = False
     backlog, worker.backlog = worker.backlog, []
-    for errand in backlog:
+    for callback in backlog:
         if worker.alive:
-            errand()
+            callback()
 
 
-def choose(cluster: api.Cluster, mishap: Mishap) -> api.Worker | None:
+def choose(cluster: api.Cluster, fault: Fault) -> api.Worker | None:
     newest = cluster.controller.state.newest if cluster.controller is not None else None
     # A worker is unprotected after its last commit barrier.
     alive = [w for w in cluster.workers.values() if w.alive and not w.finished]
     members = [w for w in alive if newest is not None and w.number in newest.members]
-    if mishap.kind == "flaky":
-        members = [w for w in members if w.room is not None and w.number in w.room.waiting]
-        return members[int(mishap.pick * len(members))] if members else None
+    if fault.kind == "flaky":
+        members = [w for w in members if w.communicator is not None and w.number in w.communicator.waiting]
+        return members[int(fault.pick * len(members))] if members else None
     spares = [w for w in alive if w not in members]
-    pool = {"member": members or alive, "spare": spares or members, "any": alive}[mishap.whom]
-    return pool[int(mishap.pick * len(pool))] if pool else None
+    pool = {"member": members or alive, "spare": spares or members, "any": alive}[fault.pool_name]
+    return pool[int(fault.pick * len(pool))] if pool else None

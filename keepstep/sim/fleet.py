@@ -36,7 +36,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.recovery_plan import verdict
-from keepstep.sim.event_queue import Agenda
+from keepstep.sim.event_queue import EventQueue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.rates import CAUSES, DAY_S, FAILURES_PER_RANK_DAY
 
@@ -95,7 +95,7 @@ class MonthCluster:
         self.month = month
         self._say = say
         self._rng = Random(month.seed)
-        self._agenda = Agenda()
+        self._event_queue = EventQueue()
         self._machine = JobMachine(
             JobConfig(
                 world_size=month.ranks,
@@ -110,17 +110,17 @@ class MonthCluster:
         shards = tuple(f"shard {rank % max(1, month.ranks // month.replicas)}" for rank in range(month.ranks))
         self._shards = shards
         self._invariants = Invariants(shards)
-        self._living: dict[str, dict[int, int]] = {}  # node -> worker -> slot
-        self._home: dict[int, str] = {}
+        self._live_workers: dict[str, dict[int, int]] = {}  # node -> worker -> slot
+        self._node_of: dict[int, str] = {}
         self._nodes_made = 0
         self._generation: Generation | None = None
         self._generation_places: tuple[int, dict[int, int]] = (-1, {})  # its number; worker -> rank
         self._step = 0
         self._trained_s = 0.0  # start time of the current step
         self._stopped_s: float | None = None
-        self._alarm = 0
+        self._timer = 0
         self._end: EndJob | None = None
-        self._calm = False
+        self._faults_stopped = False
         self._broken: set[tuple[str, int]] = set()
         self._failures: Counter[str] = Counter()
         self._events = 0
@@ -135,15 +135,15 @@ class MonthCluster:
             self._join(month.slots)
         while not self._machine.state.setup_over:
             self._next("the job does not start")
-        start_s = self._agenda.now_s
-        self._agenda.after(self._until_failure_s(), self._fail)
-        while self._agenda.now_s < start_s + month.days * DAY_S:
+        start_s = self._event_queue.now_s
+        self._event_queue.after(self._until_failure_s(), self._fail)
+        while self._event_queue.now_s < start_s + month.days * DAY_S:
             self._next("deadlock: no events are pending")
         # Stop injecting faults. Any open incident must now close.
-        self._calm = True
-        until_s = self._agenda.now_s + SETTLE_S + month.start_s + month.recovery_s
+        self._faults_stopped = True
+        until_s = self._event_queue.now_s + SETTLE_S + month.start_s + month.recovery_s
         while self._machine.state.incident is not None:
-            if self._agenda.now_s > until_s:
+            if self._event_queue.now_s > until_s:
                 raise Violation(f"training did not resume: {self._machine.state.incident.reason}")
             self._next("deadlock: no events are pending")
         return Outcome(
@@ -159,28 +159,28 @@ class MonthCluster:
         )
 
     def _next(self, otherwise: str) -> None:
-        if not self._agenda.run_next():
+        if not self._event_queue.run_next():
             raise Violation(otherwise)
         if self._end is not None:
             raise Violation(f"the job ended with code {self._end.exit_code}: {self._end.reason}")
 
     # ---- driving the controller ---------------------------------------------------------------------
 
-    def _hear(self, event: Event) -> None:
+    def _dispatch(self, event: Event) -> None:
         self._events += 1
         began_s = time.perf_counter()
-        actions = self._machine.step(event, self._agenda.now_s)
+        actions = self._machine.step(event, self._event_queue.now_s)
         took_s = time.perf_counter() - began_s
         if any(isinstance(action, Announce) and not action.generation.fresh for action in actions):
             self._slowest_s = max(self._slowest_s, took_s)
-        self._carry_out(actions)
-        due_s = self._machine.next_deadline_s(self._agenda.now_s)
-        self._alarm += 1
+        self._execute(actions)
+        due_s = self._machine.next_deadline_s(self._event_queue.now_s)
+        self._timer += 1
         if due_s is not None:
-            ticket = self._alarm
-            self._agenda.at(due_s, lambda: self._hear(Ticked()) if ticket == self._alarm else None)
+            timer_id = self._timer
+            self._event_queue.at(due_s, lambda: self._dispatch(Ticked()) if timer_id == self._timer else None)
 
-    def _carry_out(self, actions: Sequence[Action]) -> None:
+    def _execute(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
                 case Persist(kind="generation"):
@@ -189,58 +189,60 @@ class MonthCluster:
                     self._invariants.generation_announced(action.generation)
                     self._announced(action.generation)
                 case StartWorker():
-                    self._agenda.after(self.month.start_s, self._starter(action))
+                    self._event_queue.after(self.month.start_s, self._starter(action))
                 case StandBy():
-                    self._tell_parked(action.worker, "hot")
+                    self._report_idle(action.worker, "hot")
                 case KillWorker():
                     self._exit(action.worker, -9)
                 case EndJob():
                     self._end = action
                 case Log():
-                    self._say(f"{self._agenda.now_s / DAY_S:7.3f} d  {action.text}")
+                    self._say(f"{self._event_queue.now_s / DAY_S:7.3f} d  {action.text}")
 
     def _starter(self, order: StartWorker) -> Callable[[], None]:
         def start() -> None:
-            if order.node not in self._living:
+            if order.node not in self._live_workers:
                 return
-            self._living[order.node][order.worker] = order.slot
-            self._home[order.worker] = order.node
+            self._live_workers[order.node][order.worker] = order.slot
+            self._node_of[order.worker] = order.node
             if (order.node, order.slot) in self._broken:
-                self._hear(
+                self._dispatch(
                     SpareChecked(worker=order.worker, ok=False, detail="the device failed its compute check")
                 )
             else:
-                self._hear(WorkerIdle(worker=order.worker, readiness="warm"))
+                self._dispatch(WorkerIdle(worker=order.worker, readiness="warm"))
 
         return start
 
-    def _tell_parked(self, worker: int, readiness: str) -> None:
-        def parked() -> None:
-            if worker in self._home:
-                self._hear(WorkerIdle(worker=worker, readiness=readiness))
+    def _report_idle(self, worker: int, readiness: str) -> None:
+        def idle() -> None:
+            if worker in self._node_of:
+                self._dispatch(WorkerIdle(worker=worker, readiness=readiness))
 
-        self._agenda.after(self.month.recovery_s, parked)
+        self._event_queue.after(self.month.recovery_s, idle)
 
     # ---- nodes --------------------------------------------------------------------------------------
 
     def _join(self, slots: int) -> None:
         number, self._nodes_made = self._nodes_made, self._nodes_made + 1
         node = f"node{number}"
-        self._living[node] = {}
+        self._live_workers[node] = {}
         labels = {"rack": f"rack{number // 16}"}
-        self._agenda.after(
+        self._event_queue.after(
             0.0,
-            lambda: self._hear(AgentJoined(node=node, slots=slots, labels=labels, peer=f"10.0.0.1:{number}")),
+            lambda: self._dispatch(
+                AgentJoined(node=node, slots=slots, labels=labels, peer=f"10.0.0.1:{number}")
+            ),
         )
 
     def _exit(self, worker: int, status: int | None) -> None:
-        node = self._home.pop(worker, None)
+        node = self._node_of.pop(worker, None)
         if node is None:
             return
-        del self._living[node][worker]
-        self._agenda.after(
+        del self._live_workers[node][worker]
+        self._event_queue.after(
             0.001,
-            lambda: self._hear(
+            lambda: self._dispatch(
                 WorkerExited(worker=worker, status=status, step=self._step, published=self._published)
             ),
         )
@@ -252,37 +254,39 @@ class MonthCluster:
     def _announced(self, generation: Generation) -> None:
         if self._generation is not None and generation.number <= self._generation.number:
             return  # repeated for an agent that reconnected
-        self._account()
+        self._advance_steps()
         self._generation = generation
-        self._stopped_s = self._stopped_s if self._stopped_s is not None else self._agenda.now_s
-        self._agenda.after(self.month.recovery_s, lambda: self._enter(generation))
+        self._stopped_s = self._stopped_s if self._stopped_s is not None else self._event_queue.now_s
+        self._event_queue.after(self.month.recovery_s, lambda: self._enter(generation))
 
-    def _account(self) -> None:
+    def _advance_steps(self) -> None:
         """Advance the step count by the steps completed since the last call."""
         if self._stopped_s is None:
-            whole = int((self._agenda.now_s - self._trained_s) / self.month.step_s)
+            whole = int((self._event_queue.now_s - self._trained_s) / self.month.step_s)
             self._step += whole
             self._trained_s += whole * self.month.step_s
 
     def _enter(self, generation: Generation) -> None:
         """Have all members vote and resume, unless one has died or a newer generation exists."""
-        if self._generation is not generation or any(w not in self._home for w in generation.members):
+        if self._generation is not generation or any(w not in self._node_of for w in generation.members):
             return
         number = generation.number
         if not generation.fresh and not self._vote(generation):
             return
         self._step += 1 if not generation.fresh else self._machine.config.setup_steps
-        for node, workers in list(self._living.items()):
+        for node, workers in list(self._live_workers.items()):
             members = [worker for worker in workers if worker in self._places(generation)]
             if members and generation.fresh:
                 steps = dict.fromkeys(members, self._step)
-                self._hear(NodeProgressed(node=node, generation=number, published=self._step, steps=steps))
+                self._dispatch(
+                    NodeProgressed(node=node, generation=number, published=self._step, steps=steps)
+                )
             elif members:
-                back = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
-                self._hear(joined(node, back))
-        self._trained_s = self._agenda.now_s
+                resumed = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
+                self._dispatch(joined(node, resumed))
+        self._trained_s = self._event_queue.now_s
         if self._stopped_s is not None and not generation.fresh:
-            self._stalled_s += self._agenda.now_s - self._stopped_s
+            self._stalled_s += self._event_queue.now_s - self._stopped_s
         self._stopped_s = None
 
     def _places(self, generation: Generation) -> dict[int, int]:
@@ -313,12 +317,12 @@ class MonthCluster:
         found = verdict(votes)
         if found.target != self._step:
             return self._no_copy_left(generation, found)
-        for node, workers in self._living.items():
-            told: dict[Course, list[Event]] = {}
+        for node, workers in self._live_workers.items():
+            by_course: dict[Course, list[Event]] = {}
             for worker in workers:
                 if worker in places:
                     course = found.courses[worker]
-                    told.setdefault(course, []).append(
+                    by_course.setdefault(course, []).append(
                         RecoveryPlanned(
                             worker=worker,
                             generation=number,
@@ -329,14 +333,14 @@ class MonthCluster:
                             vote_s=0.1,
                         )
                     )
-            for course, verdicts in told.items():
-                self._hear(joined(node, verdicts))
+            for course, plans in by_course.items():
+                self._dispatch(joined(node, plans))
                 if course is Course.RECEIVE:
-                    for one in verdicts:
-                        assert isinstance(one, RecoveryPlanned)
-                        self._hear(
+                    for item in plans:
+                        assert isinstance(item, RecoveryPlanned)
+                        self._dispatch(
                             StateReceived(
-                                worker=one.worker,
+                                worker=item.worker,
                                 generation=number,
                                 transfer_s=1.0,
                                 bytes=1 << 34,
@@ -358,35 +362,35 @@ class MonthCluster:
         return self._rng.expovariate(month.ranks * FAILURES_PER_RANK_DAY * month.rate / DAY_S)
 
     def _fail(self) -> None:
-        if self._calm:
+        if self._faults_stopped:
             return
-        self._account()
+        self._advance_steps()
         state = self._machine.state
         self._least_spares = min(self._least_spares, len(state.spares()))
         name, kind, _ = self._rng.choices(CAUSES, [weight for _, _, weight in CAUSES])[0]
         generation = self._generation
         assert generation is not None
         worker = self._rng.choice(generation.ranks)
-        if worker in self._home:
+        if worker in self._node_of:
             self._failures[name] += 1
-            self._befall(kind, name, worker, generation)
-        self._agenda.after(self._until_failure_s(), self._fail)
+            self._inject(kind, name, worker, generation)
+        self._event_queue.after(self._until_failure_s(), self._fail)
 
-    def _befall(self, kind: str, name: str, worker: int, generation: Generation) -> None:
+    def _inject(self, kind: str, name: str, worker: int, generation: Generation) -> None:
         if self._stopped_s is None:
-            self._stopped_s = self._agenda.now_s
-        node = self._home[worker]
+            self._stopped_s = self._event_queue.now_s
+        node = self._node_of[worker]
         match kind:
             case "process":
                 self._exit(worker, -11)
             case "device":  # later workers on this slot fail the spare check
-                self._broken.add((node, self._living[node][worker]))
+                self._broken.add((node, self._live_workers[node][worker]))
                 self._exit(worker, -6)
                 self._repair(1)
             case "hang":
-                self._hear(WorkerSuspected(worker=worker, reason=name, published=self._published))
+                self._dispatch(WorkerSuspected(worker=worker, reason=name, published=self._published))
             case "link":
-                self._hear(
+                self._dispatch(
                     FailureReported(
                         worker=worker,
                         generation=generation.number,
@@ -396,13 +400,13 @@ class MonthCluster:
                     )
                 )
             case "node":
-                slots = len(self._living[node])
-                for one in list(self._living.pop(node)):
-                    del self._home[one]
-                self._hear(AgentLost(node=node, reason=name))
+                slots = len(self._live_workers[node])
+                for item in list(self._live_workers.pop(node)):
+                    del self._node_of[item]
+                self._dispatch(AgentLost(node=node, reason=name))
                 self._repair(slots)
 
     def _repair(self, slots: int) -> None:
         """Schedule the repaired or replaced hardware to join as a new node."""
         repair_s = self._rng.expovariate(1 / self.month.repair_s)
-        self._agenda.after(repair_s, lambda: self._join(slots))
+        self._event_queue.after(repair_s, lambda: self._join(slots))

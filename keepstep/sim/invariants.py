@@ -130,11 +130,11 @@ class Invariants:
         if step > self.published.get(world, 0):
             self.published[world] = step
 
-    def verdict_learnt(self, worker: WorkerState, number: int, verdict: RecoveryPlan) -> None:
+    def plan_received(self, worker: WorkerState, number: int, plan: RecoveryPlan) -> None:
         published = self.published.get(self.world_of(number), 0)
-        if verdict.target is not None and verdict.target < published:
+        if plan.target is not None and plan.target < published:
             raise Violation(
-                f"generation {number} silently goes back from published step {published} to {verdict.target}"
+                f"generation {number} silently goes back from published step {published} to {plan.target}"
             )
 
     def rolled_back(self, number: int, voters: Iterable[WorkerState]) -> None:

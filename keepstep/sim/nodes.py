@@ -22,11 +22,11 @@ from keepstep.core.worker.phase import WorkerPhase
 from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 
-SILENCE_TOLD_S = 1.0
+HEARTBEAT_TIMEOUT_S = 1.0
 VICTIM = "n1"
 
 
-class Reach:
+class Reachability:
     """Tracks which nodes are currently reachable from the controller and the other nodes."""
 
     def __init__(self, cluster: api.Cluster) -> None:
@@ -38,8 +38,8 @@ class Reach:
         """Return whether a live node's agent is restarting, in which case its messages are held."""
         return node in self._held
 
-    def hold(self, node: str, errand: Callable[[], None]) -> None:
-        self._held[node].append(errand)
+    def hold(self, node: str, callback: Callable[[], None]) -> None:
+        self._held[node].append(callback)
 
     def outcome(self, node: str) -> str:
         """Return the result of probing the node."""
@@ -52,11 +52,11 @@ class Reach:
     def leave(self, node: str) -> None:
         self._held.setdefault(node, [])
 
-    def come_back(self, node: str) -> list[Callable[[], None]]:
+    def reconnect(self, node: str) -> list[Callable[[], None]]:
         return self._held.pop(node, [])
 
 
-def page_published(cluster: api.Cluster, worker: api.Worker) -> int:
+def published_step(cluster: api.Cluster, worker: api.Worker) -> int:
     """Return the latest published step among the workers on this worker's node that share its fresh
     generation.
     """
@@ -77,7 +77,7 @@ def can_be_lost(cluster: api.Cluster) -> bool:
     return VICTIM in cluster.channels and not any(w.finished for w in cluster.workers.values())
 
 
-def of_victim(cluster: api.Cluster) -> list[api.Worker]:
+def victim_workers(cluster: api.Cluster) -> list[api.Worker]:
     return [w for w in cluster.workers.values() if w.alive and w.node == VICTIM]
 
 
@@ -85,91 +85,91 @@ def lose_node(cluster: api.Cluster) -> None:
     """Kill the machine: its agent and workers die together, and all connections break."""
     if not can_be_lost(cluster):
         return
-    cluster.tell(f"*** node {VICTIM} is lost")
+    cluster.log(f"*** node {VICTIM} is lost")
     del cluster.channels[VICTIM]
-    cluster.reach.come_back(VICTIM)
-    for worker in of_victim(cluster):
+    cluster.reachability.reconnect(VICTIM)
+    for worker in victim_workers(cluster):
         cluster.exit(worker, -9)
     cluster.fills.lose(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
+    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
 
-def cut_node(cluster: api.Cluster) -> None:
+def partition_node(cluster: api.Cluster) -> None:
     """Partition the node: its processes keep running but cannot communicate. The partition heals later."""
-    if not can_be_lost(cluster) or cluster.reach.away(VICTIM):
+    if not can_be_lost(cluster) or cluster.reachability.away(VICTIM):
         return
-    cluster.tell(f"*** {VICTIM} is partitioned from the network")
+    cluster.log(f"*** {VICTIM} is partitioned from the network")
     channel = cluster.channels.pop(VICTIM)
-    cluster.reach.cut.add(VICTIM)
-    for worker in of_victim(cluster):
-        if worker.room is not None:
-            worker.room.leave(worker)
-            worker.room.fail_one(worker)
-    began_s = cluster.agenda.now_s
+    cluster.reachability.cut.add(VICTIM)
+    for worker in victim_workers(cluster):
+        if worker.communicator is not None:
+            worker.communicator.leave(worker)
+            worker.communicator.fail_one(worker)
+    began_s = cluster.event_queue.now_s
     heals_s = cluster.delay(20.0)
 
-    def doubted() -> None:
-        if VICTIM in cluster.reach.cut and cluster.end is None:
-            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.agenda))
+    def heartbeat_late() -> None:
+        if VICTIM in cluster.reachability.cut and cluster.end is None:
+            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.event_queue))
 
-    def still_silent() -> None:
-        if VICTIM in cluster.reach.cut and cluster.end is None:
-            event = HeartbeatMissed(node=VICTIM, silent_s=cluster.agenda.now_s - began_s)
-            cluster.deliver(event, Channel(cluster.agenda))
-            cluster.agenda.after(SILENCE_TOLD_S, still_silent)
+    def heartbeat_missed() -> None:
+        if VICTIM in cluster.reachability.cut and cluster.end is None:
+            event = HeartbeatMissed(node=VICTIM, silent_s=cluster.event_queue.now_s - began_s)
+            cluster.deliver(event, Channel(cluster.event_queue))
+            cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
 
     def heal() -> None:
-        cluster.tell(f"the network partition of {VICTIM} heals")
-        cluster.reach.cut.discard(VICTIM)
+        cluster.log(f"the network partition of {VICTIM} heals")
+        cluster.reachability.cut.discard(VICTIM)
         cluster.channels[VICTIM] = channel
-        cluster.reach.leave(VICTIM)
-        _join_again(cluster)
+        cluster.reachability.leave(VICTIM)
+        _rejoin(cluster)
 
-    cluster.agenda.after(SILENCE_TOLD_S - ASKING_S, doubted)
-    cluster.agenda.after(SILENCE_TOLD_S, still_silent)
-    cluster.agenda.after(heals_s, heal)
+    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S - ASKING_S, heartbeat_late)
+    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
+    cluster.event_queue.after(heals_s, heal)
 
 
 def restart_agent(cluster: api.Cluster) -> None:
     """Restart the agent. Its workers keep running, and their messages are held until it reconnects."""
-    if VICTIM not in cluster.channels or cluster.reach.away(VICTIM):
+    if VICTIM not in cluster.channels or cluster.reachability.away(VICTIM):
         return
-    cluster.tell(f"*** the agent of {VICTIM} dies")
+    cluster.log(f"*** the agent of {VICTIM} dies")
     cluster.fills.lose(VICTIM)  # backfill jobs die with their agent
-    cluster.reach.leave(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
+    cluster.reachability.leave(VICTIM)
+    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
-    def come_back() -> None:
-        if not cluster.reach.away(VICTIM) or VICTIM not in cluster.channels:
+    def reconnect() -> None:
+        if not cluster.reachability.away(VICTIM) or VICTIM not in cluster.channels:
             return
-        cluster.tell(f"the agent of {VICTIM} has restarted")
-        _join_again(cluster)
+        cluster.log(f"the agent of {VICTIM} has restarted")
+        _rejoin(cluster)
 
-    cluster.agenda.after(0.05 + cluster.delay(2.0), come_back)
+    cluster.event_queue.after(0.05 + cluster.delay(2.0), reconnect)
 
 
-def _join_again(cluster: api.Cluster) -> None:
+def _rejoin(cluster: api.Cluster) -> None:
     """Reconnect the agent. The connection takes effect when the core receives its hello."""
     hello = joined(cluster, VICTIM)
 
-    def heard() -> None:
-        if VICTIM not in cluster.channels or not cluster.reach.away(VICTIM):
+    def arrived() -> None:
+        if VICTIM not in cluster.channels or not cluster.reachability.away(VICTIM):
             return
-        held = cluster.reach.come_back(VICTIM)
-        cluster.hear(hello)
-        parked_again(cluster, VICTIM)
-        for errand in held:
-            errand()
+        held = cluster.reachability.reconnect(VICTIM)
+        cluster.dispatch(hello)
+        resend_idle(cluster, VICTIM)
+        for callback in held:
+            callback()
 
-    cluster.channels[VICTIM].send(cluster.delay(0.01), heard)
+    cluster.channels[VICTIM].send(cluster.delay(0.01), arrived)
 
 
-def parked_again(cluster: api.Cluster, node: str) -> None:
+def resend_idle(cluster: api.Cluster, node: str) -> None:
     """Resend a node's idle workers, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
-        parked = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
-        if parked and worker.node == node:
-            cluster.hear(WorkerIdle(worker=worker.number, readiness=worker.readiness))
+        idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
+        if idle and worker.node == node:
+            cluster.dispatch(WorkerIdle(worker=worker.number, readiness=worker.readiness))
 
 
 def joined(cluster: api.Cluster, node: str) -> AgentJoined:
@@ -188,9 +188,9 @@ def joined(cluster: api.Cluster, node: str) -> AgentJoined:
 
 def answer_probe(cluster: api.Cluster, probe: Probe) -> None:
     """Execute a probe from one node to another, and report the result."""
-    if probe.by not in cluster.channels or cluster.reach.away(probe.by):
+    if probe.by not in cluster.channels or cluster.reachability.away(probe.by):
         return
-    outcome = cluster.reach.outcome(probe.node)
+    outcome = cluster.reachability.outcome(probe.node)
     takes_s = probe.timeout_s if outcome == "silent" else cluster.delay(0.01)
     event = ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome)
-    cluster.agenda.after(takes_s, lambda: cluster.deliver(event, Channel(cluster.agenda)))
+    cluster.event_queue.after(takes_s, lambda: cluster.deliver(event, Channel(cluster.event_queue)))

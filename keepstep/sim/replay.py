@@ -85,10 +85,10 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
     """Return the rates for all failures and for those that are not script bugs. Failures that hit no rank are
     ignored.
     """
-    counted = [one for one in found if one.how != "nothing"]
-    supported = [one for one in counted if one.failure.kind != BUG]
+    counted = [item for item in found if item.how != "nothing"]
+    supported = [item for item in counted if item.failure.kind != BUG]
     every, own = (
-        Rate(failures=len(some), resolved=sum(one.kept for one in some)) for some in (counted, supported)
+        Rate(failures=len(some), resolved=sum(item.kept for item in some)) for some in (counted, supported)
     )
     return every, own
 
@@ -106,19 +106,19 @@ def replay(
         job.play()
         found += job.found
         histories.append(read_history(job.ledger, job.ledger[-1][1]))
-        left = left[job.struck :]
+        left = left[job.injected :]
         repairs = sorted(job.repairs)
         now_s = _starts_again_s(month, job.ended_s + month.start_s, repairs)
         while job.ended and left and left[0].time_h * HOUR_S < now_s:
             found.append(Resolved(failure=left.pop(0), how="down", kept=False, stalled_s=0.0, reason=job.why))
     order = {id(failure): place for place, failure in enumerate(failures)}
     counted = [
-        Counted(ledger=place, job=history.job, recorded=one, classified=classify(one))
+        Counted(ledger=place, job=history.job, recorded=item, classified=classify(item))
         for place, history in enumerate(histories)
-        for one in history.failures
+        for item in history.failures
     ]
     return Replayed(
-        failures=sorted(found, key=lambda one: order[id(one.failure)]), guarantee=Tally.of(counted)
+        failures=sorted(found, key=lambda item: order[id(item.failure)]), guarantee=Tally.of(counted)
     )
 
 
@@ -148,7 +148,7 @@ class _Job(MonthCluster):
         self.found: list[Resolved] = []
         self.ledger: list[Line] = []
         self.repairs = [(due_s, slots) for due_s, slots in repairs if due_s > began_s]
-        self.struck = 0
+        self.injected = 0
         self._trace = failures
         self._began_s = began_s  # in trace time
         self._offset_s = 0.0  # this job's clock at the end of setup
@@ -176,60 +176,60 @@ class _Job(MonthCluster):
             slots -= self.month.slots
         while not self._machine.state.setup_over:
             self._next("the job does not start")
-        self._offset_s = self._agenda.now_s
+        self._offset_s = self._event_queue.now_s
         for due_s, count in self.repairs:
-            self._agenda.at(self._offset_s + due_s - self._began_s, partial(self._join, count))
+            self._event_queue.at(self._offset_s + due_s - self._began_s, partial(self._join, count))
         for failure in self._trace:
-            self._agenda.at(
+            self._event_queue.at(
                 self._offset_s + failure.time_h * HOUR_S - self._began_s,
-                partial(self._strike, failure),
+                partial(self._inject_failure, failure),
             )
         while not self.ended and (
-            self.struck < len(self._trace) or self._machine.state.incident or self._fresh()
+            self.injected < len(self._trace) or self._machine.state.incident or self._fresh()
         ):
             self._next("training did not resume")
         for failures in self._of_incident.values():  # still open when the job ended
-            self._tell(failures, "unresolved", self.why)
-        self._tell(
+            self._record(failures, "unresolved", self.why)
+        self._record(
             [failure for _, failure in self._waiting], "unresolved" if self.ended else "nothing", self.why
         )
 
     def _fresh(self) -> bool:
         """Return whether a recent failure may still open an incident."""
-        return bool(self._waiting) and self._agenda.now_s < self._waiting[-1][0] + SETTLE_S
+        return bool(self._waiting) and self._event_queue.now_s < self._waiting[-1][0] + SETTLE_S
 
     def _next(self, otherwise: str) -> None:
-        if not self._agenda.run_next():
+        if not self._event_queue.run_next():
             raise Violation(otherwise)
 
     def _trace_s(self) -> float:
-        return self._began_s + self._agenda.now_s - self._offset_s
+        return self._began_s + self._event_queue.now_s - self._offset_s
 
     # ---- failures ---------------------------------------------------------------------------------
 
-    def _strike(self, failure: Failure) -> None:
+    def _inject_failure(self, failure: Failure) -> None:
         if self.ended:
             return
-        self.struck += 1
-        self._account()
+        self.injected += 1
+        self._advance_steps()
         generation = self._generation
         assert generation is not None
-        past = [one for since_s, one in self._waiting if self._agenda.now_s > since_s + WITHIN_S]
-        self._waiting = [(since_s, one) for since_s, one in self._waiting if one not in past]
-        self._tell(past, "nothing", "")
+        past = [item for since_s, item in self._waiting if self._event_queue.now_s > since_s + WITHIN_S]
+        self._waiting = [(since_s, item) for since_s, item in self._waiting if item not in past]
+        self._record(past, "nothing", "")
         rank = self._rng.randrange(self.month.ranks) if failure.rank is None else failure.rank
         rank %= self.month.ranks
         incident = self._machine.state.incident
         if incident is not None:  # it joins the open incident and shares its resolution
             self._of_incident.setdefault(incident.number, []).append(failure)
         else:
-            self._waiting.append((self._agenda.now_s, failure))
+            self._waiting.append((self._event_queue.now_s, failure))
         worker = generation.ranks[rank]
-        if worker in self._home:
+        if worker in self._node_of:
             self._now = failure
             if failure.kind == BUG:
                 self._buggy_rank = rank
-            self._befall(
+            self._inject(
                 "process" if failure.kind == BUG else failure.kind, failure.cause, worker, generation
             )
             self._now = None
@@ -238,14 +238,14 @@ class _Job(MonthCluster):
         given_h = self._now.repair_h if self._now is not None else None
         repair_s = self._rng.expovariate(1 / self.month.repair_s) if given_h is None else given_h * HOUR_S
         self.repairs.append((self._trace_s() + repair_s, slots))
-        self._agenda.after(repair_s, lambda: self._join(slots))
+        self._event_queue.after(repair_s, lambda: self._join(slots))
 
     def _announced(self, generation: Generation) -> None:
         super()._announced(generation)
         if self._buggy_rank is not None and not generation.fresh:
             # The replacement hits the same bug in the script.
             worker = generation.ranks[self._buggy_rank]
-            self._agenda.after(self.month.recovery_s / 2, lambda: self._exit(worker, -11))
+            self._event_queue.after(self.month.recovery_s / 2, lambda: self._exit(worker, -11))
 
     def _enter(self, generation: Generation) -> None:
         super()._enter(generation)
@@ -254,21 +254,21 @@ class _Job(MonthCluster):
             # closes the incident.
             for rank, worker in enumerate(generation.ranks):
                 shard = self._shards[rank]
-                self._hear(
+                self._dispatch(
                     FingerprintTaken(worker=worker, rank=rank, step=self._step, shard=shard, digest="same")
                 )
-            for node, workers in list(self._living.items()):
+            for node, workers in list(self._live_workers.items()):
                 back = [
                     Resumed(worker=worker, generation=generation.number, step=self._step)
                     for worker in workers
                     if worker in self._places(generation)
                 ]
                 if back:
-                    self._hear(joined(node, back))
+                    self._dispatch(joined(node, back))
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         """Report a rollback as the members would. The core then restarts the script from its own checkpoint."""
-        self._hear(
+        self._dispatch(
             RecoveryPlanned(
                 worker=next(iter(generation.ranks)),
                 generation=generation.number,
@@ -283,27 +283,27 @@ class _Job(MonthCluster):
 
     # ---- ledger entries ---------------------------------------------------------------------------
 
-    def _carry_out(self, actions: Sequence[Action]) -> None:
+    def _execute(self, actions: Sequence[Action]) -> None:
         for action in actions:
             if isinstance(action, Persist):
-                self.ledger.append((len(self.ledger) + 1, self._agenda.now_s, action.kind, action.body))
+                self.ledger.append((len(self.ledger) + 1, self._event_queue.now_s, action.kind, action.body))
                 if action.kind.startswith("incident"):
-                    self._learn(action.kind, action.body)
-        super()._carry_out(actions)
+                    self._on_incident_entry(action.kind, action.body)
+        super()._execute(actions)
 
-    def _learn(self, kind: str, body: Any) -> None:
+    def _on_incident_entry(self, kind: str, body: Any) -> None:
         number = int(body["number"])
         self._of_incident.setdefault(number, []).extend(failure for _, failure in self._waiting)
         self._waiting.clear()
         if kind == "incident_closed":
-            self._tell(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
+            self._record(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
 
-    def _tell(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
+    def _record(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
         """Record results. `body` is the closed incident, or None if there was none or the job ended first."""
         found = classify(
             Recorded(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)
         )
         self.found += [
-            Resolved(failure=one, how=how, kept=found.resolved, stalled_s=found.stalled_s, reason=reason)
-            for one in failures
+            Resolved(failure=item, how=how, kept=found.resolved, stalled_s=found.stalled_s, reason=reason)
+            for item in failures
         ]

@@ -16,7 +16,7 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import InvariantError
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.scenario import story_of
+from keepstep.sim.scenario import generate_scenario
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,9 +49,9 @@ def run_seed(
     job_machine: type[JobMachine] = JobMachine,
 ) -> Outcome:
     """Run one seed to the end. Violations are returned in the outcome instead of raised."""
-    story = story_of(seed)
+    scenario = generate_scenario(seed)
     lines: list[str] | None = [] if trace else None
-    cluster = Cluster(story, worker_machine, job_machine, lines)
+    cluster = Cluster(scenario, worker_machine, job_machine, lines)
     violation = ""
     try:
         cluster.run()
@@ -61,7 +61,7 @@ def run_seed(
         violation = traceback.format_exc()
     return Outcome(
         seed=seed,
-        name=story.name,
+        name=scenario.name,
         events=cluster.events,
         generations=len(cluster.invariants.durable),
         violation=violation,

@@ -16,14 +16,14 @@ WORLDS: tuple[tuple[str, tuple[str, ...]], ...] = (
 )
 FAULT_KINDS = ("kill", "kill", "kill", "stop", "suspect", "flaky", "flaky", "controller")
 NODE_KINDS = ("node", "cut", "agent")
-MOVING_STORIES, STEPS_FOR_MOVES = 0.2, 12
+MIGRATION_PROBABILITY, MIGRATION_EXTRA_STEPS = 0.2, 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mishap:
+class Fault:
     """A fault that is injected after `at_event` events.
 
-    `whom` selects the pool of victims ("member", "spare" or "any"), and `pick` in [0, 1) selects from it.
+    `pool_name` selects the pool of victims ("member", "spare" or "any"), and `pick` in [0, 1) selects from it.
     `kind` is one of:
 
     - kill: SIGKILL a worker.
@@ -38,7 +38,7 @@ class Mishap:
 
     kind: str
     at_event: int
-    whom: str
+    pool_name: str
     pick: float
 
 
@@ -67,7 +67,7 @@ class Story:
     free_slots: int
     nodes: int
     steps: int
-    mishaps: tuple[Mishap, ...] = ()
+    faults: tuple[Fault, ...] = ()
     cues: tuple[Cue, ...] = ()
     moves: int = 0
 
@@ -76,7 +76,7 @@ class Story:
         return len(self.shards)
 
 
-def story_of(seed: int) -> Story:
+def generate_scenario(seed: int) -> Story:
     """Return the scenario for a seed, deterministically."""
     rng = Random(seed)
     name, shards = WORLDS[rng.randrange(len(WORLDS))]
@@ -85,23 +85,23 @@ def story_of(seed: int) -> Story:
     count = rng.choice((1, 1, 2, 2, 3))
     # Setup takes the first events; most faults should fall into training.
     first = rng.randint(0, 20) if rng.random() < 0.1 else rng.randint(10, 10 + 10 * len(shards) * steps)
-    mishaps, moment = [], first
+    faults, moment = [], first
     for _ in range(count):
         kind = rng.choice(FAULT_KINDS)
-        whom = rng.choices(("member", "spare", "any"), (8, 1, 1))[0]
-        mishaps.append(Mishap(kind=kind, at_event=moment, whom=whom, pick=rng.random()))
+        pool_name = rng.choices(("member", "spare", "any"), (8, 1, 1))[0]
+        faults.append(Fault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
         # The next fault usually hits during the recovery from this one.
         moment += rng.randint(1, 10 * len(shards)) if rng.random() < 0.8 else rng.randint(20, 150)
     nodes = rng.choice((1, 1, 2))
     if nodes == 2 and rng.random() < 0.3:
         kind = rng.choice(NODE_KINDS)
-        mishaps.append(Mishap(kind=kind, at_event=moment, whom="any", pick=rng.random()))
-    lost = any(mishap.kind in ("node", "cut") for mishap in mishaps)
+        faults.append(Fault(kind=kind, at_event=moment, pool_name="any", pick=rng.random()))
+    lost = any(fault.kind in ("node", "cut") for fault in faults)
     free = len(shards) + spares + 1 if lost else 1
     # Use a separate generator, so that migrations do not change the other draws. They need extra steps to
     # happen in.
-    moving = Random(seed ^ 0x30E)
-    moves = moving.randint(1, 3) if moving.random() < MOVING_STORIES else 0
+    migration_rng = Random(seed ^ 0x30E)
+    moves = migration_rng.randint(1, 3) if migration_rng.random() < MIGRATION_PROBABILITY else 0
     return Story(
         seed=seed,
         name=name,
@@ -109,7 +109,7 @@ def story_of(seed: int) -> Story:
         spares=spares,
         free_slots=free,
         nodes=nodes,
-        steps=steps + (STEPS_FOR_MOVES if moves else 0),
+        steps=steps + (MIGRATION_EXTRA_STEPS if moves else 0),
         moves=moves,
-        mishaps=tuple(mishaps),
+        faults=tuple(faults),
     )

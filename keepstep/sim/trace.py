@@ -62,7 +62,7 @@ def load(path: Path) -> list[Failure]:
 
 def _csv_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
     reader = csv.DictReader(io.StringIO(text), strict=True)
-    _known(reader.fieldnames or ())
+    _check_columns(reader.fieldnames or ())
     for row in reader:
         if None in row:
             raise ValueError(f"more values than columns in the row with time_h {row['time_h']!r}")
@@ -80,7 +80,7 @@ def _json_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
             yield number, row if isinstance(row, dict) else {"": "not a JSON object"}
 
 
-def _known(names: Iterable[str]) -> None:
+def _check_columns(names: Iterable[str]) -> None:
     unknown = [name for name in names if name not in COLUMNS]
     if unknown:
         raise ValueError(f"unknown column {unknown[0]!r}; known: {', '.join(COLUMNS)}")
@@ -89,7 +89,7 @@ def _known(names: Iterable[str]) -> None:
 def _failure(row: Mapping[str, Any]) -> Failure:
     if "" in row:
         raise ValueError(row[""])
-    _known(row)
+    _check_columns(row)
     if "time_h" not in row:
         raise ValueError("time_h is missing (hours since the start of the trace)")
     cause = str(row.get("cause", ""))
@@ -103,7 +103,7 @@ def _failure(row: Mapping[str, Any]) -> Failure:
         time_h=_number(row, "time_h"),
         kind=kind,
         cause=cause or kind,
-        rank=None if rank is None else _whole(rank),
+        rank=None if rank is None else _integer(rank),
         repair_h=_number(row, "repair_h") if row.get("repair_h") is not None else None,
     )
 
@@ -118,7 +118,7 @@ def _number(row: Mapping[str, Any], name: str) -> float:
     return value
 
 
-def _whole(value: Any) -> int:
+def _integer(value: Any) -> int:
     if isinstance(value, bool) or not str(value).isdecimal():
         raise ValueError(f"rank must be a non-negative integer, not {value!r}")
     return int(value)

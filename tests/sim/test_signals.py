@@ -20,7 +20,7 @@ from keepstep.core.recovery import rules as recovery
 from keepstep.core.state.migrations import POLICY
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation
-from keepstep.sim.scenario import story_of
+from keepstep.sim.scenario import generate_scenario
 
 SEEDS = 200
 CODES = (
@@ -39,48 +39,52 @@ RULES = tuple(replace(rule, window_s=WINDOW_S) if rule.windows > 1 else rule for
 EAGER = tuple(replace(rule, cooldown_s=0.0, quarantine="none") for rule in RULES)
 
 
-class SickCluster(Cluster):
+class UnhealthyCluster(Cluster):
     """A cluster whose nodes report Xids and overheating GPUs during the scenario."""
 
     def __init__(self, seed: int, policy: Policy) -> None:
-        story = story_of(seed)
-        super().__init__(replace(story, steps=story.steps + 20))
+        scenario = generate_scenario(seed)
+        super().__init__(replace(scenario, steps=scenario.steps + 20))
         self.config = replace(self.config, policy=policy)
         self.controller = JobMachine(self.config)
 
     def run(self):
-        rng = Random(self.story.seed ^ 0x516)
+        rng = Random(self.scenario.seed ^ 0x516)
         for _ in range(rng.randint(1, 6)):
             where, at_s = rng.random(), rng.uniform(0.0, 5.0)
             if rng.random() < 0.3:
                 hot = {"kind": "temperature", "value": 96.0, "limit": 90.0}
                 for reading in range(8):
-                    self._see(at_s + reading * WINDOW_S / 3, where, source="nvml", severity="warn", **hot)
+                    self._schedule_signal(
+                        at_s + reading * WINDOW_S / 3, where, source="nvml", severity="warn", **hot
+                    )
             else:
                 code = rng.choice(CODES)
-                self._see(at_s, where, source="kernel", severity="critical", kind="xid", code=code)
+                self._schedule_signal(
+                    at_s, where, source="kernel", severity="critical", kind="xid", code=code
+                )
         return super().run()
 
-    def _see(self, at_s: float, where: float, **more) -> None:
+    def _schedule_signal(self, at_s: float, where: float, **more) -> None:
         """Schedule a signal. Half of them target rank 0's current slot, and the rest a random slot."""
 
-        def see() -> None:
+        def emit() -> None:
             newest = self.controller.state.newest if self.controller is not None else None
             places = [(node, slot) for node, slots in self.nodes.items() for slot in range(slots)]
             node, slot = places[int(where * len(places))]
             if where < 0.5 and newest is not None:
                 worker = self.workers[newest.ranks[0]]
                 node, slot = worker.node, worker.slot
-            self.hear(SignalSeen(node=node, slot=slot, **more))
+            self.dispatch(SignalSeen(node=node, slot=slot, **more))
 
-        self.agenda.at(at_s, see)
+        self.event_queue.at(at_s, emit)
 
     def notes(self, about: str) -> list[dict]:
         return [
             entry.body for entry in self.ledger if entry.kind == "note" and entry.body.get("about") == about
         ]
 
-    def moved_by_policy(self) -> Counter[int]:
+    def migrations_by_policy(self) -> Counter[int]:
         """Count each rank's migrations and replacements caused by signals. A run is shorter than the limit's
         hour.
         """
@@ -93,39 +97,39 @@ class SickCluster(Cluster):
         return moved
 
 
-def broken(policy: Policy, did: Counter[str] | None = None) -> Iterator[tuple[int, str]]:
+def failing_seeds(policy: Policy, actions: Counter[str] | None = None) -> Iterator[tuple[int, str]]:
     """Yield the seeds whose job failed or violated an invariant."""
     for seed in range(SEEDS):
-        cluster = SickCluster(seed, policy)
+        cluster = UnhealthyCluster(seed, policy)
         try:
             cluster.run()
         except Violation as violation:
             yield seed, str(violation)
-        often = cluster.moved_by_policy()
-        if most := [rank for rank, count in often.items() if count > policy.moves_per_rank_per_hour]:
-            yield seed, f"rank {most[0]} was moved {often[most[0]]} times"
-        if did is not None:
-            did.update(note["did"] for note in cluster.notes("policy"))
-            did["moved"] += sum(often.values())
+        counts = cluster.migrations_by_policy()
+        if most := [rank for rank, count in counts.items() if count > policy.moves_per_rank_per_hour]:
+            yield seed, f"rank {most[0]} was moved {counts[most[0]]} times"
+        if actions is not None:
+            actions.update(note["did"] for note in cluster.notes("policy"))
+            actions["moved"] += sum(counts.values())
 
 
 @pytest.mark.parametrize("rules", [RULES, EAGER], ids=["default rules", "without cooldowns"])
 def test_jobs_finish_on_unhealthy_machines_within_the_migration_limit(
     rules: tuple,
 ) -> None:
-    did: Counter[str] = Counter()
-    assert not list(broken(Policy(rules=rules, spares_per_hour=100), did))
-    assert min(did[act] for act in ("migrate", "rebuild", "ignore", "moved")) > SEEDS / 10, did
+    actions: Counter[str] = Counter()
+    assert not list(failing_seeds(Policy(rules=rules, spares_per_hour=100), actions))
+    assert min(actions[act] for act in ("migrate", "rebuild", "ignore", "moved")) > SEEDS / 10, actions
 
 
 def test_ranks_exceed_the_migration_limit_if_it_is_not_enforced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PolicyBook, "_refusal", lambda *_: "")
-    assert any("was moved" in why for _, why in broken(Policy(rules=EAGER)))
+    assert any("was moved" in why for _, why in failing_seeds(Policy(rules=EAGER)))
 
 
 def test_some_jobs_fail_without_the_fallback_to_quarantined_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for where in (recovery, startup):
-        monkeypatch.setattr(where, "use_barred_slots", lambda state, missing, whom: None)
-    assert any("code 75" in why for _, why in broken(Policy(rules=RULES)))
+        monkeypatch.setattr(where, "use_barred_slots", lambda state, missing, pool_name: None)
+    assert any("code 75" in why for _, why in failing_seeds(Policy(rules=RULES)))

@@ -21,7 +21,7 @@ from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.fleet import Month, MonthCluster
 from keepstep.sim.run import run_seed
-from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, story_of
+from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, generate_scenario
 
 SEEDS, PARTS = 10_000, 3  # one part per `make test` process; together they take under a minute
 MUTANT_SEEDS = 2_000
@@ -53,9 +53,9 @@ def test_planned_migrations_complete_without_recomputing_steps() -> None:
     """Run without faults, and with enough steps for every migration."""
     moved = 0
     for seed in range(300):
-        story = story_of(seed)
-        if story.moves:
-            cluster = Cluster(replace(story, steps=60, mishaps=()))
+        scenario = generate_scenario(seed)
+        if scenario.moves:
+            cluster = Cluster(replace(scenario, steps=60, faults=()))
             cluster.run()
             closed = [entry.body for entry in cluster.ledger if entry.kind == "incident_closed"]
             assert all(body["steps_recomputed"] == 0 for body in closed), f"seed {seed}: {closed}"
@@ -67,10 +67,10 @@ def test_planned_migrations_complete_without_recomputing_steps() -> None:
 
 
 def test_scenarios_cover_all_fault_kinds_and_layouts() -> None:
-    stories = [story_of(seed) for seed in range(500)]
-    kinds = {mishap.kind for story in stories for mishap in story.mishaps}
+    scenarios = [generate_scenario(seed) for seed in range(500)]
+    kinds = {fault.kind for scenario in scenarios for fault in scenario.faults}
     assert kinds == {*FAULT_KINDS, *NODE_KINDS}
-    assert {story.name for story in stories} == {"ddp2", "ddp3", "hsdp4", "fsdp2", "uneven3"}
+    assert {scenario.name for scenario in scenarios} == {"ddp2", "ddp3", "hsdp4", "fsdp2", "uneven3"}
 
 
 @pytest.mark.parametrize("seed", [1, 7, 42])
@@ -109,7 +109,7 @@ def test_reproduction_command_uses_the_running_interpreter(
 # ---- mutation tests: the simulator detects injected bugs ------------------------------------------
 
 
-class DropsGradientsAtAFailedGate(WorkerMachine):
+class DropsGradientsAtAFailedBarrier(WorkerMachine):
     def step(self, event):
         actions = super().step(event)
         if isinstance(event, CollectiveFailed) and self.phase is WorkerPhase.TURN:
@@ -117,14 +117,14 @@ class DropsGradientsAtAFailedGate(WorkerMachine):
         return actions
 
 
-class TurnsRoundInTheUpdate(WorkerMachine):
+class AbortsDuringTheUpdate(WorkerMachine):
     def step(self, event):
         if isinstance(event, Interrupted) and self.masked:
             self.phase = WorkerPhase.TURN
         return super().step(event)
 
 
-class CountsAHalfCopyAsState(WorkerMachine):
+class CountsPartialCopyAsState(WorkerMachine):
     def step(self, event):
         actions = super().step(event)
         if isinstance(event, CopyStarted) and self.phase is WorkerPhase.RECEIVE and self.verdict:
@@ -133,7 +133,7 @@ class CountsAHalfCopyAsState(WorkerMachine):
         return actions
 
 
-class PublishesTheStepThatOnlyItHolds(WorkerMachine):
+class PublishesUncommittedStep(WorkerMachine):
     def step(self, event):
         return [Publish(step=a.step + 1) if isinstance(a, Publish) else a for a in super().step(event)]
 
@@ -144,25 +144,25 @@ class AnnouncesBeforePersisting(JobMachine):
         return sorted(actions, key=lambda a: isinstance(a, Persist) and a.kind == "generation")
 
 
-class IgnoresComplaints(JobMachine):
+class IgnoresFailureReports(JobMachine):
     def step(self, event, now_s):
         return [] if isinstance(event, FailureReported) else super().step(event, now_s)
 
 
-class SeesNoFillJobs(FillBook):
+class HidesBackfillJobs(FillBook):
     """Makes slots with backfill jobs look free."""
 
     __slots__ = ()
     borrowed = property(lambda self: {})  # type: ignore[assignment]
 
 
-class GivesRanksBesideFillJobs(JobMachine):
+class IgnoresBackfillJobs(JobMachine):
     def __init__(self, config):
         super().__init__(config)
-        self.state.fill = SeesNoFillJobs()
+        self.state.fill = HidesBackfillJobs()
 
 
-class DoesNotTellAgain(JobMachine):
+class DoesNotReannounce(JobMachine):
     def step(self, event, now_s):
         actions = super().step(event, now_s)
         if isinstance(event, AgentJoined):
@@ -173,14 +173,14 @@ class DoesNotTellAgain(JobMachine):
 @pytest.mark.parametrize(
     ("mutant", "finding"),
     [
-        (DropsGradientsAtAFailedGate, "was live in every shard"),
-        (TurnsRoundInTheUpdate, ""),
-        (CountsAHalfCopyAsState, "claims to have state|missing or torn"),
-        (PublishesTheStepThatOnlyItHolds, "goes back from published step"),
+        (DropsGradientsAtAFailedBarrier, "was live in every shard"),
+        (AbortsDuringTheUpdate, ""),
+        (CountsPartialCopyAsState, "claims to have state|missing or torn"),
+        (PublishesUncommittedStep, "goes back from published step"),
         (AnnouncesBeforePersisting, "announced before it was durable"),
-        (IgnoresComplaints, "not resume"),
-        (GivesRanksBesideFillJobs, "on the slot of backfill job|where"),
-        (DoesNotTellAgain, ""),
+        (IgnoresFailureReports, "not resume"),
+        (IgnoresBackfillJobs, "on the slot of backfill job|where"),
+        (DoesNotReannounce, ""),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
@@ -197,7 +197,7 @@ def test_mutant_is_detected(mutant: type, finding: str) -> None:
 
 
 def test_large_job_survives_twenty_times_the_published_failure_rate() -> None:
-    came = MonthCluster(Month(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
-    assert came.failure_count > 20
-    assert came.incidents and came.stalled_s > 0
-    assert came.generations > came.incidents  # the first generation has no incident
+    result = MonthCluster(Month(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
+    assert result.failure_count > 20
+    assert result.incidents and result.stalled_s > 0
+    assert result.generations > result.incidents  # the first generation has no incident

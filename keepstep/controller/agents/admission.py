@@ -20,7 +20,7 @@ from keepstep.controller.agents.connection import (
     CLOSED_TAKEN,
     CLOSED_UNREACHABLE,
     AgentLink,
-    refuse,
+    close_with_reason,
 )
 from keepstep.core.actions import Announce, AnnounceTo
 from keepstep.core.job.validation import doubt
@@ -32,10 +32,10 @@ REACH_TIMEOUT_S = 2.5  # the agent waits 5 s for its welcome
 ALIVE_S = 2.0  # several heartbeats
 MAX_SLOTS = 8192
 MAX_LABELS = 64
-_PLAIN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}")
+_NODE_NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}")
 
 
-class Objection(Exception):  # noqa: N818
+class AdmissionError(Exception):
     """An agent was rejected. `code` and `short` are sent to the agent; the message is logged on the
     controller.
     """
@@ -46,52 +46,52 @@ class Objection(Exception):  # noqa: N818
 
 
 def check_hello(hello: AgentHello) -> None:
-    """Validate a hello's fields, which end up in file names and indices. Raises `Objection`."""
-    if not _PLAIN.fullmatch(hello.node):
-        raise Objection(CLOSED_PROTOCOL, "a node name must be 1 to 64 letters, digits, '-', '_' or '.'")
+    """Validate a hello's fields, which end up in file names and indices. Raises `AdmissionError`."""
+    if not _NODE_NAME.fullmatch(hello.node):
+        raise AdmissionError(CLOSED_PROTOCOL, "a node name must be 1 to 64 letters, digits, '-', '_' or '.'")
     if not 0 < hello.slots <= MAX_SLOTS:
-        raise Objection(CLOSED_PROTOCOL, f"a node must have 1 to {MAX_SLOTS} slots, got {hello.slots}")
+        raise AdmissionError(CLOSED_PROTOCOL, f"a node must have 1 to {MAX_SLOTS} slots, got {hello.slots}")
     sizes = [len(text) for pair in hello.labels.items() for text in pair]
     if len(hello.labels) > MAX_LABELS or max(sizes, default=0) > 256:
-        raise Objection(
+        raise AdmissionError(
             CLOSED_PROTOCOL, f"a node may have at most {MAX_LABELS} labels of up to 256 characters"
         )
     if any(number < 0 for number in (*hello.workers, *hello.finished, *hello.exited)):
-        raise Objection(CLOSED_PROTOCOL, "worker numbers must not be negative")
+        raise AdmissionError(CLOSED_PROTOCOL, "worker numbers must not be negative")
     if hello.peer:
         try:
             parse_address(hello.peer)
         except ValueError:
-            raise Objection(CLOSED_PROTOCOL, "the advertised address is not HOST:PORT") from None
+            raise AdmissionError(CLOSED_PROTOCOL, "the advertised address is not HOST:PORT") from None
 
 
 def check_name(hello: AgentHello, link: AgentLink | None) -> None:
-    """Raise `Objection` if another live agent uses this node name. Dead connections are ignored."""
+    """Raise `AdmissionError` if another live agent uses this node name. Dead connections are ignored."""
     if link is None or not link.connected or link.pid in (None, hello.pid):
         return
     if time.monotonic() - link.heard_s < ALIVE_S:
         short = f"another agent is connected as {hello.node}: choose a different name with --node"
-        raise Objection(CLOSED_TAKEN, short, f"rejected a second agent with the node name {hello.node}")
+        raise AdmissionError(CLOSED_TAKEN, short, f"rejected a second agent with the node name {hello.node}")
 
 
 async def check_reachable(hello: AgentHello, seen_from: str) -> None:
-    """Raise `Objection` if the agent's advertised address is unreachable, for example behind NAT."""
+    """Raise `AdmissionError` if the agent's advertised address is unreachable, for example behind NAT."""
     if not hello.peer:
         return
     host, port = parse_address(hello.peer)
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), REACH_TIMEOUT_S)
     except (OSError, TimeoutError) as error:
-        why = getattr(error, "strerror", None) or f"no response in {REACH_TIMEOUT_S:g} s"
+        cause = getattr(error, "strerror", None) or f"no response in {REACH_TIMEOUT_S:g} s"
         short = (
             f"the controller cannot connect to {hello.peer} (the agent connects from {seen_from}): see "
             "--advertise"
         )
-        raise Objection(
+        raise AdmissionError(
             CLOSED_UNREACHABLE,
             short,
             f"rejected {hello.node}: its advertised address {hello.peer} is unreachable from the "
-            f"controller ({why}); it connects from {seen_from}: start it with --advertise ADDRESS",
+            f"controller ({cause}); it connects from {seen_from}: start it with --advertise ADDRESS",
         ) from None
     writer.close()
     with contextlib.suppress(OSError):
@@ -109,27 +109,27 @@ class Admission:
         self._world_size = world_size
         self._places = places
 
-    def told(self, action: Announce | AnnounceTo) -> None:
+    def on_announced(self, action: Announce | AnnounceTo) -> None:
         """Record an announced generation, so that reports about it are accepted."""
         announce = action.announce if isinstance(action, AnnounceTo) else action
         self._newest = max(announce.generation.number, self._newest or 0)
 
-    async def admits(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> bool:
+    async def admit(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> bool:
         """Return whether the agent may join. If not, close its connection with the reason."""
         try:
-            await self._examine(hello, link, socket)
-        except Objection as objection:
-            self._say(str(objection), "warning")
-            await refuse(socket, objection.code, objection.short)
+            await self._validate(hello, link, socket)
+        except AdmissionError as error:
+            self._say(str(error), "warning")
+            await close_with_reason(socket, error.code, error.short)
             return False
         return True
 
-    async def _examine(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> None:
+    async def _validate(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> None:
         check_hello(hello)
         for worker in (*hello.workers, *hello.finished, *hello.exited):
             node = self._places.get(worker, (hello.node, -1))[0]
             if node != hello.node:
-                raise Objection(CLOSED_PROTOCOL, f"worker {worker} runs on {node}, not on {hello.node}")
+                raise AdmissionError(CLOSED_PROTOCOL, f"worker {worker} runs on {node}, not on {hello.node}")
         check_name(hello, link)
         # An agent with workers has joined before. If it is unreachable now, failure detection handles that.
         if not hello.workers and (link is None or not link.connected):
@@ -147,15 +147,15 @@ class Admission:
 
     def _check(self, node: str, event: Any) -> None:
         worker = getattr(event, "worker", None)
-        several = getattr(event, "steps", None) or getattr(event, "connected_s", None) or ()
-        for one in several if worker is None else (worker, *several):
-            place = self._places.get(one)
+        workers = getattr(event, "steps", None) or getattr(event, "connected_s", None) or ()
+        for item in workers if worker is None else (worker, *workers):
+            place = self._places.get(item)
             if place is not None and place[0] != node:
-                raise WireError(f"{node} reported on worker {one}, which runs on {place[0]}")
-        speaker = getattr(event, "by", None) or getattr(event, "node", node)
-        if speaker != node:
-            raise WireError(f"{node} reported on behalf of {speaker}")
+                raise WireError(f"{node} reported on worker {item}, which runs on {place[0]}")
+        reporter = getattr(event, "by", None) or getattr(event, "node", node)
+        if reporter != node:
+            raise WireError(f"{node} reported on behalf of {reporter}")
         reason = doubt(event, world_size=self._world_size, newest=self._newest)
         if reason is not None:
-            who = node if worker is None else f"worker {worker}"
-            raise WireError(f"{type(event).__name__} from {who}: {reason}")
+            sender = node if worker is None else f"worker {worker}"
+            raise WireError(f"{type(event).__name__} from {sender}: {reason}")

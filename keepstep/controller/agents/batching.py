@@ -14,10 +14,10 @@ from typing import Any, TypeGuard
 from keepstep.core.actions import Persist
 from keepstep.core.events import Event, NodeProgressed, NodeRecoveryPlanned, NodeResumed
 
-FEW_AGENTS = 64
-TOGETHER_S = 0.05
+BATCHING_THRESHOLD = 64
+BATCH_WINDOW_S = 0.05
 # The per-worker fields of each report type. Batching merges these.
-_OF_WORKERS = {
+_PER_WORKER_FIELDS = {
     NodeProgressed: ("steps",),
     NodeResumed: ("steps",),
     NodeRecoveryPlanned: ("connected_s", "voted_s"),
@@ -25,7 +25,7 @@ _OF_WORKERS = {
 _Report = NodeProgressed | NodeResumed | NodeRecoveryPlanned
 
 
-def _likeness(report: _Report) -> Hashable:
+def _batch_key(report: _Report) -> Hashable:
     """Return a key that is equal for reports that can be merged."""
     if isinstance(report, NodeRecoveryPlanned):
         same = (report.target, report.course, report.reason, report.bit_exact, report.recomputed)
@@ -33,29 +33,29 @@ def _likeness(report: _Report) -> Hashable:
     return (type(report), report.generation)
 
 
-class _Joined:
+class _Batch:
     """Reports with the same key. Batches are flushed in the order of `sequence`."""
 
-    def __init__(self, place: int, first: _Report) -> None:
-        self.place = place
+    def __init__(self, sequence: int, first: _Report) -> None:
+        self.sequence = sequence
         self._first = first
-        self._told: dict[str, dict[int, Any]] = {name: {} for name in _OF_WORKERS[type(first)]}
+        self._fields: dict[str, dict[int, Any]] = {name: {} for name in _PER_WORKER_FIELDS[type(first)]}
         self._published = 0
 
     def add(self, report: _Report) -> None:
-        for name, of_workers in self._told.items():
-            of_workers.update(getattr(report, name))
+        for name, per_worker in self._fields.items():
+            per_worker.update(getattr(report, name))
         if isinstance(report, NodeProgressed):
             self._published = max(self._published, report.published)
 
     def event(self) -> Event:
-        values: dict[str, Any] = {**self._told}
+        values: dict[str, Any] = {**self._fields}
         if isinstance(self._first, NodeProgressed):
             values["published"] = self._published
         return replace(self._first, **values)
 
 
-class Joining:
+class ReportBatcher:
     """Batches agent reports on their way to the controller's event queue. `agents()` returns the number of
     agents.
     """
@@ -63,54 +63,54 @@ class Joining:
     def __init__(self, events: asyncio.Queue[Event | Persist], agents: Callable[[], int]) -> None:
         self._events = events
         self._agents = agents
-        self._joined: dict[Hashable, _Joined] = {}
-        self._begun = 0
-        self._said: dict[str, int] = {}  # node -> sequence of the batch with its latest report
+        self._batches: dict[Hashable, _Batch] = {}
+        self._last_sequence = 0
+        self._latest_by_node: dict[str, int] = {}  # node -> sequence of the batch with its latest report
 
-    async def pass_on(self, event: Event) -> None:
+    async def submit(self, event: Event) -> None:
         """Queue or batch an event. Blocks while the queue is full."""
-        while not self.join(event):
-            await self._let_go()
-            if not self._can_join(event):
+        while not self._add(event):
+            await self._flush()
+            if not self._can_batch(event):
                 await self._events.put(event)
                 return
 
-    def _can_join(self, event: Event) -> TypeGuard[_Report]:
+    def _can_batch(self, event: Event) -> TypeGuard[_Report]:
         return (
             isinstance(event, (NodeProgressed, NodeResumed, NodeRecoveryPlanned))
-            and self._agents() > FEW_AGENTS
+            and self._agents() > BATCHING_THRESHOLD
         )
 
-    def join(self, event: Event) -> bool:
+    def _add(self, event: Event) -> bool:
         """Add a report to a batch. Return False if it cannot be added to the pending batches."""
-        if not self._can_join(event):
+        if not self._can_batch(event):
             return False
-        likeness = _likeness(event)
-        joined = self._joined.get(likeness)
-        if joined is not None and joined.place < self._said.get(event.node, 0):
+        key = _batch_key(event)
+        batch = self._batches.get(key)
+        if batch is not None and batch.sequence < self._latest_by_node.get(event.node, 0):
             return False  # the node has a report in a later batch
-        if joined is None:
-            if not self._joined:
-                asyncio.get_running_loop().call_later(TOGETHER_S, self._due)
-            self._begun += 1
-            joined = self._joined[likeness] = _Joined(self._begun, event)
-        joined.add(event)
-        self._said[event.node] = joined.place
+        if batch is None:
+            if not self._batches:
+                asyncio.get_running_loop().call_later(BATCH_WINDOW_S, self._on_timer)
+            self._last_sequence += 1
+            batch = self._batches[key] = _Batch(self._last_sequence, event)
+        batch.add(event)
+        self._latest_by_node[event.node] = batch.sequence
         return True
 
-    async def _let_go(self) -> None:
-        while self._joined:
+    async def _flush(self) -> None:
+        while self._batches:
             await self._events.put(self._first())
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         """Flush when the timer fires. If another event has flushed in the meantime, newer batches just leave
         early.
         """
-        while self._joined:
+        while self._batches:
             if self._events.full():
-                asyncio.get_running_loop().call_later(TOGETHER_S, self._due)
+                asyncio.get_running_loop().call_later(BATCH_WINDOW_S, self._on_timer)
                 return
             self._events.put_nowait(self._first())
 
     def _first(self) -> Event:
-        return self._joined.pop(next(iter(self._joined))).event()
+        return self._batches.pop(next(iter(self._batches))).event()

@@ -27,25 +27,25 @@ class Announcer:
         """Yield each recipient's link and payload. A link that has received an earlier announcement gets a
         delta.
         """
-        announce, told = (action, links) if isinstance(action, Announce) else (action.announce, {})
+        announce, last_announce = (action, links) if isinstance(action, Announce) else (action.announce, {})
         if isinstance(action, AnnounceTo) and action.node in links:
-            told = {action.node: links[action.node]}
+            last_announce = {action.node: links[action.node]}
         # Keyed by id() of the link's last announcement. The value holds a reference so that the id is not
         # reused.
         changes: dict[int, tuple[Announce, bytes | None]] = {}
-        for link in told.values():
+        for link in last_announce.values():
             if link.muted:
                 continue
-            known, link.told = link.told, announce
+            known, link.last_announce = link.last_announce, announce
             data = None
             if known is not None:
                 if id(known) not in changes:
                     change = change_between(known, announce)
                     changes[id(known)] = (known, None if change is None else encode(change))
                 data = changes[id(known)][1]
-            yield link, self._whole(announce) if data is None else data
+            yield link, self._encode_full(announce) if data is None else data
 
-    def _whole(self, announce: Announce) -> bytes:
+    def _encode_full(self, announce: Announce) -> bytes:
         if self._encoded is None or self._encoded[0] is not announce:
             self._encoded = (announce, encode(announce))
         return self._encoded[1]

@@ -37,7 +37,7 @@ log = logging.getLogger("keepstep.controller")
 
 HELLO_TIMEOUT_S = 10.0
 MAX_WAITING_MESSAGES = 1024
-MAX_QUESTIONS = 64
+MAX_PENDING_REQUESTS = 64
 LATE_S = 2.0  # a longer gap between messages counts as a late heartbeat
 HEARTBEAT = b""  # an agent's heartbeat is an empty message
 # Key in the ASGI scope's state: a callback that lifts the server's limits on unauthenticated clients.
@@ -49,11 +49,11 @@ CLOSED_READ_ONLY = 4403
 CLOSED_UNREACHABLE = 4404
 CLOSED_TAKEN = 4410
 CLOSED_REPLACED = 4409
-LEFT_IN_ORDER = 4001  # sent by an agent that exits and will not reconnect
-OVER = (CLOSED_REPLACED, "the job has ended")
+CLOSED_LEAVING = 4001  # sent by an agent that exits and will not reconnect
+CLOSE_JOB_ENDED = (CLOSED_REPLACED, "the job has ended")
 # 1013 is "Try Again Later". An agent treats codes from 4000 up as a permanent rejection and stops its
 # workers.
-LATER = (1013, "this controller has failed: another controller will resume the job")
+CLOSE_TRY_LATER = (1013, "this controller has failed: another controller will resume the job")
 
 # Starlette raises RuntimeError for a send after the close.
 _CONNECTION_ENDED = (WireError, WebSocketDisconnect, RuntimeError, OSError)
@@ -99,16 +99,16 @@ class AgentLink:
         self.node = node
         self.pid: int | None = None
         self.overflowed = False
-        self._waiting: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
+        self._queue: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
         self.connection = 0  # incremented for each new connection
-        self.told: Announce | None = None  # last announcement sent on this connection
+        self.last_announce: Announce | None = None  # last announcement sent on this connection
         self.muted = False  # drop messages until the state machine has processed the latest connection
         self._unsent: object | None = None
         self._tasks: tuple[asyncio.Task[None], ...] = ()
-        self._asked: dict[int, Callable[[str, Answer], None]] = {}
+        self._pending: dict[int, Callable[[str, Answer], None]] = {}
         self.heartbeat_s = self.progress_s = 0.0  # intervals that the agent was told to use
         self.late = 0  # number of late heartbeats
-        self._beats = False
+        self._sends_heartbeats = False
         self._heard_s = time.monotonic()
         self._delivering = False
 
@@ -135,64 +135,64 @@ class AgentLink:
         reading.
         """
         try:
-            self._waiting.put_nowait(message)
+            self._queue.put_nowait(message)
         except asyncio.QueueFull:
             self.overflowed = True
 
-    def forget_unsent(self) -> None:
+    def reset_for_new_connection(self) -> None:
         """Discard messages queued for an earlier connection, which may have belonged to a different agent
         process.
         """
-        self._unsent, self.overflowed, self.muted, self.told = None, False, True, None
+        self._unsent, self.overflowed, self.muted, self.last_announce = None, False, True, None
         self.connection += 1
-        while not self._waiting.empty():
-            self._waiting.get_nowait()
-            self._waiting.task_done()
+        while not self._queue.empty():
+            self._queue.get_nowait()
+            self._queue.task_done()
 
-    def ask(self, request: int, question: bytes, hear: Callable[[str, Answer], None]) -> str:
+    def ask(self, request: int, payload: bytes, callback: Callable[[str, Answer], None]) -> str:
         """Send an encoded `Ask`. Return an error message, or "" on success.
 
         `callback(node, answer)` is called once, unless `forget` is called first.
         """
-        if not self.connected or len(self._asked) >= MAX_QUESTIONS:
-            why = "has too many pending requests" if self.connected else "is not connected"
-            return f"the agent of {self.node} {why}"
-        self._asked[request] = hear
-        self.send(question)
+        if not self.connected or len(self._pending) >= MAX_PENDING_REQUESTS:
+            problem = "has too many pending requests" if self.connected else "is not connected"
+            return f"the agent of {self.node} {problem}"
+        self._pending[request] = callback
+        self.send(payload)
         return ""
 
     def forget(self, request: int) -> None:
         """Stop waiting for the answer to a request."""
-        self._asked.pop(request, None)
+        self._pending.pop(request, None)
 
-    def hear(self, message: object) -> bool:
+    def on_message(self, message: object) -> bool:
         """Record a received message and dispatch it if it is an `Answer`. Return whether it was one."""
-        self._note_word()
-        if isinstance(message, Answer) and (hear := self._asked.pop(message.request, None)) is not None:
-            hear(self.node, message)
+        self._mark_alive()
+        if isinstance(message, Answer) and (callback := self._pending.pop(message.request, None)) is not None:
+            callback(self.node, message)
         return isinstance(message, Answer)
 
     def on_heartbeat(self) -> None:
         """Record a heartbeat."""
-        self._note_word()
-        self._beats = True
+        self._mark_alive()
+        self._sends_heartbeats = True
 
-    def _note_word(self) -> None:
+    def _mark_alive(self) -> None:
         now_s = time.monotonic()
-        self.late += self._beats and now_s - self._heard_s > LATE_S
+        self.late += self._sends_heartbeats and now_s - self._heard_s > LATE_S
         self._heard_s = now_s
 
     async def drained(self) -> None:
         """Wait until all queued messages are sent. Call this with a timeout."""
-        await self._waiting.join()
+        await self._queue.join()
 
     def attach(self, socket: WebSocket, deliver: Deliver) -> tuple[asyncio.Task[None], ...]:
         """Use this connection from now on, and cancel the previous one."""
         for task in self._tasks:
             task.cancel()
-        pump = asyncio.create_task(self._pump(socket), name=f"to-agent-{self.node}")
-        read = asyncio.create_task(_read(socket, self, deliver), name=f"from-agent-{self.node}")
-        self._tasks = (pump, read)
+        sender = asyncio.create_task(self._send_loop(socket), name=f"to-agent-{self.node}")
+        read = asyncio.create_task(_receive_loop(socket, self, deliver), name=f"from-agent-{self.node}")
+        self._tasks = (sender, read)
         self._heard_s = time.monotonic()
         return self._tasks
 
@@ -206,21 +206,21 @@ class AgentLink:
         if self._tasks is tasks:
             self._tasks = ()
 
-    async def _pump(self, socket: WebSocket) -> None:
+    async def _send_loop(self, socket: WebSocket) -> None:
         """Send queued messages in order until cancelled. A message counts as sent once the socket accepts it."""
         while True:
             if self._unsent is None:
-                self._unsent = await self._waiting.get()
+                self._unsent = await self._queue.get()
             unsent = self._unsent
             await socket.send_bytes(unsent if isinstance(unsent, bytes) else encode(unsent))
             self._unsent = None
-            self._waiting.task_done()
+            self._queue.task_done()
 
 
 Deliver = Callable[[AgentLink, Any], Awaitable[None]]
 
 
-async def greet(socket: WebSocket, token: str) -> AgentHello | None:
+async def authenticate(socket: WebSocket, token: str) -> AgentHello | None:
     """Accept a connection and authenticate its hello. On failure, close it with the reason and return None."""
     await socket.accept()
     try:
@@ -228,27 +228,29 @@ async def greet(socket: WebSocket, token: str) -> AgentHello | None:
         if not isinstance(hello, AgentHello):
             raise WireError(f"expected AgentHello, got {type(hello).__name__}")
     except (TimeoutError, WireError) as error:
-        await refuse(socket, CLOSED_PROTOCOL, str(error) or "timed out waiting for AgentHello")
+        await close_with_reason(socket, CLOSED_PROTOCOL, str(error) or "timed out waiting for AgentHello")
         return None
     except WebSocketDisconnect:
         return None
     if same_token(hello.token, read_token(token)):
-        await refuse(socket, CLOSED_READ_ONLY, "this token is read-only: an agent needs the job's full token")
+        await close_with_reason(
+            socket, CLOSED_READ_ONLY, "this token is read-only: an agent needs the job's full token"
+        )
         return None
     if not same_token(hello.token, token):
-        await refuse(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
+        await close_with_reason(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
         return None
     if hello.version != PROTOCOL_VERSION:
         reason = (
             f"the agent uses protocol {hello.version}, the controller {PROTOCOL_VERSION}: install the same "
             "Keepstep version"
         )
-        await refuse(socket, CLOSED_PROTOCOL, reason)
+        await close_with_reason(socket, CLOSED_PROTOCOL, reason)
         return None
     return hello
 
 
-def joined(hello: AgentHello) -> evt.AgentJoined:
+def joined_event(hello: AgentHello) -> evt.AgentJoined:
     """Build the state machine event for an admitted agent."""
     return evt.AgentJoined(
         node=hello.node,
@@ -263,7 +265,9 @@ def joined(hello: AgentHello) -> evt.AgentJoined:
     )
 
 
-async def converse(socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver) -> str | None:
+async def serve_connection(
+    socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver
+) -> str | None:
     """Serve an admitted agent until it disconnects. `deliver` may block, which applies backpressure.
 
     Returns the agent's reason if it left permanently, or None if it may reconnect.
@@ -281,24 +285,26 @@ async def converse(socket: WebSocket, link: AgentLink, welcome: AgentWelcome, de
     reason = next((str(outcome) for outcome in outcomes if isinstance(outcome, WireError)), None)
     if reason is not None:
         log.warning("agent of %s: %s", link.node, reason)
-        await refuse(socket, CLOSED_PROTOCOL, reason)
+        await close_with_reason(socket, CLOSED_PROTOCOL, reason)
     else:
-        await refuse(socket, CLOSED_REPLACED, "closed")
+        await close_with_reason(socket, CLOSED_REPLACED, "closed")
     for outcome in outcomes:
         if isinstance(outcome, Exception) and not isinstance(outcome, _CONNECTION_ENDED):
             raise outcome
-    ends = [one for one in outcomes if isinstance(one, WebSocketDisconnect) and one.code == LEFT_IN_ORDER]
-    return (ends[0].reason or "requested") if ends else None
+    goodbyes = [
+        item for item in outcomes if isinstance(item, WebSocketDisconnect) and item.code == CLOSED_LEAVING
+    ]
+    return (goodbyes[0].reason or "requested") if goodbyes else None
 
 
-async def _read(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
+async def _receive_loop(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
     while True:
         data = await _receive(socket)
         if data == HEARTBEAT:
             link.on_heartbeat()
             continue
         message = placed(decode(data), time.monotonic())
-        if link.hear(message):
+        if link.on_message(message):
             continue
         if not isinstance(message, AGENT_EVENTS):
             raise WireError(f"an agent may not send {type(message).__name__}")
@@ -315,7 +321,7 @@ async def _receive(socket: WebSocket) -> bytes:
     return data if isinstance(data, bytes) else str(raw.get("text") or "").encode("utf-8", "replace")
 
 
-async def refuse(socket: WebSocket, code: int, reason: str) -> None:
+async def close_with_reason(socket: WebSocket, code: int, reason: str) -> None:
     """Close the connection with a reason, ignoring a peer that has already disconnected."""
     with contextlib.suppress(RuntimeError, WebSocketDisconnect, OSError):
         await socket.close(code, reason.encode("ascii", "replace")[:120].decode())

@@ -15,11 +15,11 @@ from keepstep.core.detection.heartbeats import ASKING_S, SilenceWatch, heartbeat
 from keepstep.core.events import Event
 from keepstep.wire.messages import AgentWelcome, JobSpec
 
-A_MOMENT_S = 0.001
+TIMER_SLACK_S = 0.001
 # An agent embedded in this process cannot fail on its own, so longer intervals leave more CPU to the ranks.
-OWN_PACE_S, OWN_PROGRESS_S = 1.0, 0.6
+EMBEDDED_HEARTBEAT_S, EMBEDDED_PROGRESS_S = 1.0, 0.6
 # Send an agent new intervals only if they grow by at least this factor.
-PACE_CHANGE = 1.25
+UPDATE_FACTOR = 1.25
 
 
 class Heartbeats:
@@ -31,7 +31,7 @@ class Heartbeats:
         self._links = links
         self._spec = spec
         self._put = put
-        self._quickest_s = 0.0  # lower bound of the agents' progress intervals
+        self._min_progress_s = 0.0  # lower bound of the agents' progress intervals
         self._watch = SilenceWatch(timeout_s, doubt_s=min(ASKING_S, timeout_s / 2))
 
     def welcome(self, link: AgentLink) -> AgentWelcome:
@@ -40,29 +40,29 @@ class Heartbeats:
         """
         agents = len(self._links)
         # Thousands may join in a row, so scan the others only when at least one needs an update.
-        if self._quickest_s * PACE_CHANGE < progress_s(agents):
+        if self._min_progress_s * UPDATE_FACTOR < progress_s(agents):
             others = [other for other in self._links.values() if other is not link and other.connected]
             for other in others:
-                if other.progress_s * PACE_CHANGE < progress_s(agents):
-                    other.send(self._pace(other, agents))
-            self._quickest_s = min((other.progress_s for other in others), default=progress_s(agents))
-        return self._pace(link, agents)
+                if other.progress_s * UPDATE_FACTOR < progress_s(agents):
+                    other.send(self._assign_intervals(other, agents))
+            self._min_progress_s = min((other.progress_s for other in others), default=progress_s(agents))
+        return self._assign_intervals(link, agents)
 
     async def run(self) -> None:
         while True:
             # Each wakeup takes CPU from local ranks, and checking thousands of links takes milliseconds.
-            least_s = heartbeat_s(len(self._links)) / 4
-            await asyncio.sleep(max(least_s, self._watch.pause_s(time.monotonic()) + A_MOMENT_S))
+            min_sleep_s = heartbeat_s(len(self._links)) / 4
+            await asyncio.sleep(max(min_sleep_s, self._watch.pause_s(time.monotonic()) + TIMER_SLACK_S))
             if self._watch.is_early(time.monotonic()):
                 continue
-            heard = {node: link for node, link in self._links.items() if link.connected}
-            for event in self._watch.step(heard, time.monotonic()):
+            connected = {node: link for node, link in self._links.items() if link.connected}
+            for event in self._watch.step(connected, time.monotonic()):
                 self._put(event)
 
-    def _pace(self, link: AgentLink, agents: int) -> AgentWelcome:
-        own = link.pid == os.getpid()
-        link.heartbeat_s = max(heartbeat_s(agents), OWN_PACE_S if own else 0.0)
-        link.progress_s = max(progress_s(agents), OWN_PROGRESS_S if own else 0.0)
+    def _assign_intervals(self, link: AgentLink, agents: int) -> AgentWelcome:
+        embedded = link.pid == os.getpid()
+        link.heartbeat_s = max(heartbeat_s(agents), EMBEDDED_HEARTBEAT_S if embedded else 0.0)
+        link.progress_s = max(progress_s(agents), EMBEDDED_PROGRESS_S if embedded else 0.0)
         spec = self._spec
         return AgentWelcome(
             job=spec.job,

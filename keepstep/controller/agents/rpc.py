@@ -40,32 +40,32 @@ async def ask_all(
     If `timeout_s` is None, the agents execute the request without replying, and the result is empty.
     """
     if timeout_s is None:
-        order = encode(Ask(request=0, what=what, about=about))
-        for place, node in enumerate(nodes, 1):
+        payload = encode(Ask(request=0, what=what, about=about))
+        for count, node in enumerate(nodes, 1):
             if node in links:
-                links[node].send(order)
-            if place % YIELD_AFTER == 0:
+                links[node].send(payload)
+            if count % YIELD_AFTER == 0:
                 await asyncio.sleep(0)  # let the controller handle failures in the meantime
         return []
     request = next(_requests)
-    question = encode(Ask(request=request, what=what, about=about))
+    payload = encode(Ask(request=request, what=what, about=about))
     answers: dict[str, Answer] = {}
     missing = set(nodes)
-    over = asyncio.Event()
+    done = asyncio.Event()
 
-    def hear(node: str, answer: Answer) -> None:
+    def on_answer(node: str, answer: Answer) -> None:
         answers[node] = answer
         missing.discard(node)
         if not missing:
-            over.set()
+            done.set()
 
     for node in nodes:
-        why_not = links[node].ask(request, question, hear) if node in links else str(UnknownNodeError(node))
-        if why_not:
-            hear(node, Answer(request=request, ok=False, detail=why_not))
+        error = links[node].ask(request, payload, on_answer) if node in links else str(UnknownNodeError(node))
+        if error:
+            on_answer(node, Answer(request=request, ok=False, detail=error))
     try:
         if missing:
-            await asyncio.wait_for(over.wait(), timeout_s)
+            await asyncio.wait_for(done.wait(), timeout_s)
     except TimeoutError:
         for node in missing:
             late = f"the agent of {node} did not answer within {timeout_s:g} s"

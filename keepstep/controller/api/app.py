@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import backfill, diagnostics, health, migration, network, signals
-from keepstep.controller.api.bodies import body_of, parsed
+from keepstep.controller.api.bodies import parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.wire.auth import read_token
 
@@ -62,7 +62,7 @@ def build_app(
         return Response(controller.metrics.text(), headers={"Content-Type": CONTENT_TYPE})
 
     async def stop(request: Request) -> Response:
-        hard = await _hard(request)
+        hard = await _parse_hard_flag(request)
         controller.request_stop("API", hard=hard)
         return JSONResponse({"stopping": True, "hard": hard}, status_code=202)
 
@@ -89,12 +89,12 @@ def build_app(
     return app
 
 
-async def _hard(request: Request) -> bool:
+async def _parse_hard_flag(request: Request) -> bool:
     """Parse an optional `{"hard": true}` body. Anything else is rejected with 400."""
-    body = await body_of(request)
+    body = await read_body(request)
     if not body:
         return False
-    value = parsed(body)
+    value = parse_json(body)
     if not isinstance(value, dict) or set(value) - {"hard"} or not isinstance(value.get("hard", False), bool):
         raise HTTPException(400, 'expected {"hard": true or false}')
     return bool(value.get("hard", False))
@@ -118,18 +118,18 @@ class _RequireToken:
         self._read_token = read_token(token)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and (refusal := self._refusal(Request(scope))) is not None:
-            await refusal(scope, receive, send)
+        if scope["type"] == "http" and (rejection := self._reject(Request(scope))) is not None:
+            await rejection(scope, receive, send)
             return
         await self._app(scope, receive, send)
 
-    def _refusal(self, request: Request) -> Response | None:
-        if self._open_metrics and request.url.path == "/metrics" and _is_of_this_machine(request):
+    def _reject(self, request: Request) -> Response | None:
+        if self._open_metrics and request.url.path == "/metrics" and _is_loopback_client(request):
             return None
-        scheme, _, shown = request.headers.get("authorization", "").partition(" ")
+        scheme, _, presented = request.headers.get("authorization", "").partition(" ")
         # Always compare both, to avoid a timing side channel.
-        full = same_token(shown.strip(), self._token)
-        reader = same_token(shown.strip(), self._read_token)
+        full = same_token(presented.strip(), self._token)
+        reader = same_token(presented.strip(), self._read_token)
         if scheme.lower() != "bearer" or not (full or reader):
             headers = {"WWW-Authenticate": "Bearer"}
             return JSONResponse({"error": "this job's token is missing or wrong"}, 401, headers)
@@ -144,7 +144,7 @@ class _RequireToken:
         return None
 
 
-def _is_of_this_machine(request: Request) -> bool:
+def _is_loopback_client(request: Request) -> bool:
     """Return whether the client connects from a loopback address. That includes other users of this machine."""
     try:
         return request.client is not None and ipaddress.ip_address(request.client.host).is_loopback

@@ -9,13 +9,13 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import object_of
+from keepstep.controller.api.bodies import read_json_object
 from keepstep.core.events import BackfillAdded, BackfillRemoved
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
 
-MAX_WORDS = 1000
+MAX_ARGUMENTS = 1000
 MAX_TEXT = 4096
 MAX_PRIORITY = 1000
 
@@ -23,20 +23,20 @@ MAX_PRIORITY = 1000
 def routes(controller: Controller) -> list[BaseRoute]:
     """Return `POST /api/fill` and `/api/fill/remove`. A rejected request gets 409 with the reason."""
 
-    async def put(event: BackfillAdded | BackfillRemoved) -> Response:
-        refusal = await controller.request(event)
-        if refusal is not None:
-            raise HTTPException(409, refusal)
+    async def submit(event: BackfillAdded | BackfillRemoved) -> Response:
+        rejection = await controller.request(event)
+        if rejection is not None:
+            raise HTTPException(409, rejection)
         return JSONResponse({"accepted": True}, status_code=202)
 
     async def add(request: Request) -> Response:
-        return await put(_added(await object_of(request)))
+        return await submit(_parse_add(await read_json_object(request)))
 
     async def remove(request: Request) -> Response:
-        body = await object_of(request)
+        body = await read_json_object(request)
         if set(body) != {"fill"} or type(body["fill"]) is not int:
             raise HTTPException(400, 'expected {"fill": <job number>}')
-        return await put(BackfillRemoved(fill=body["fill"]))
+        return await submit(BackfillRemoved(fill=body["fill"]))
 
     return [
         Route("/api/fill", add, methods=["POST"]),
@@ -44,14 +44,14 @@ def routes(controller: Controller) -> list[BaseRoute]:
     ]
 
 
-def _added(body: dict[str, Any]) -> BackfillAdded:
+def _parse_add(body: dict[str, Any]) -> BackfillAdded:
     known = {"command", "directory", "priority", "by"}
     if unknown := sorted(set(body) - known):
         raise HTTPException(400, f"unknown field {unknown[0][:40]!r}")
     command, priority = body.get("command"), body.get("priority", 0)
-    if not isinstance(command, list) or not command or len(command) > MAX_WORDS:
-        raise HTTPException(400, f"command must be a list of 1 to {MAX_WORDS} strings")
-    if not all(isinstance(word, str) and "\0" not in word for word in command) or not command[0]:
+    if not isinstance(command, list) or not command or len(command) > MAX_ARGUMENTS:
+        raise HTTPException(400, f"command must be a list of 1 to {MAX_ARGUMENTS} strings")
+    if not all(isinstance(argument, str) and "\0" not in argument for argument in command) or not command[0]:
         raise HTTPException(
             400, "command must consist of strings without NUL, and the first must not be empty"
         )

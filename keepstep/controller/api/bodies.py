@@ -11,7 +11,7 @@ from starlette.requests import Request
 MAX_BODY_BYTES = 64 << 10
 
 
-async def body_of(request: Request) -> bytes:
+async def read_body(request: Request) -> bytes:
     """Read the request body. Raises HTTPException 413 if it is too large."""
     data = bytearray()
     async for chunk in request.stream():
@@ -21,7 +21,7 @@ async def body_of(request: Request) -> bytes:
     return bytes(data)
 
 
-def parsed(data: bytes) -> Any:
+def parse_json(data: bytes) -> Any:
     """Parse JSON. Raises HTTPException 400 if it is invalid."""
     try:
         return json.loads(data)
@@ -29,9 +29,9 @@ def parsed(data: bytes) -> Any:
         raise HTTPException(400, "the request is not JSON") from None
 
 
-async def object_of(request: Request) -> dict[str, Any]:
+async def read_json_object(request: Request) -> dict[str, Any]:
     """Read the body as a JSON object. Raises HTTPException 400 or 413 otherwise."""
-    value = parsed(await body_of(request))
+    value = parse_json(await read_body(request))
     if not isinstance(value, dict):
         raise HTTPException(400, "expected a JSON object")
     return value

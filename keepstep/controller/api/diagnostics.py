@@ -22,23 +22,23 @@ MAX_ABOUT_BYTES = 48 << 10
 def routes(controller: Controller) -> list[BaseRoute]:
     """Return `/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
 
-    async def evidence(request: Request) -> Response:
+    async def archive(request: Request) -> Response:
         number, node = request.path_params["number"], request.path_params["node"]
         if controller.incidents.get(number) is None:
             raise HTTPException(404, f"there is no incident {number}")
-        return await _from(controller, node, "evidence-files", {"incident": number}, "application/gzip")
+        return await _fetch(controller, node, "evidence-files", {"incident": number}, "application/gzip")
 
     async def logs(request: Request) -> Response:
-        about = _about(request.query_params.get("about", "{}"))
-        return await _from(controller, request.path_params["node"], "logs", about, "application/json")
+        about = _parse_query(request.query_params.get("about", "{}"))
+        return await _fetch(controller, request.path_params["node"], "logs", about, "application/json")
 
     return [
-        Route("/api/incidents/{number:int}/evidence/{node}", evidence),
+        Route("/api/incidents/{number:int}/evidence/{node}", archive),
         Route("/api/nodes/{node}/logs", logs),
     ]
 
 
-async def _from(
+async def _fetch(
     controller: Controller, node: str, what: str, about: dict[str, Any], media_type: str
 ) -> Response:
     try:
@@ -51,7 +51,7 @@ async def _from(
     return Response(answer.data, media_type=media_type)
 
 
-def _about(text: str) -> dict[str, Any]:
+def _parse_query(text: str) -> dict[str, Any]:
     if len(text) > MAX_ABOUT_BYTES:
         raise HTTPException(413, "the query is too large")
     try:

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import object_of
+from keepstep.controller.api.bodies import read_json_object
 from keepstep.core.events import DrainRequested, MigrationRequested, UndrainRequested
 
 if TYPE_CHECKING:
@@ -23,23 +23,23 @@ def routes(controller: Controller) -> list[BaseRoute]:
     reason.
     """
 
-    async def put(event: MigrationRequested | DrainRequested | UndrainRequested) -> Response:
-        refusal = await controller.request(event)
-        if refusal is not None:
-            raise HTTPException(409, refusal)
+    async def submit(event: MigrationRequested | DrainRequested | UndrainRequested) -> Response:
+        rejection = await controller.request(event)
+        if rejection is not None:
+            raise HTTPException(409, rejection)
         return JSONResponse({"accepted": True}, status_code=202)
 
     async def move(request: Request) -> Response:
         body = await _body(request, required=("rank",), texts=("to", "reason", "by"))
-        return await put(MigrationRequested(**body))
+        return await submit(MigrationRequested(**body))
 
     async def drain(request: Request) -> Response:
-        return await put(
+        return await submit(
             DrainRequested(**await _body(request, required=("node",), texts=("node", "reason", "by")))
         )
 
     async def undrain(request: Request) -> Response:
-        return await put(UndrainRequested(**await _body(request, required=("node",), texts=("node",))))
+        return await submit(UndrainRequested(**await _body(request, required=("node",), texts=("node",))))
 
     return [
         Route("/api/moves", move, methods=["POST"]),
@@ -50,7 +50,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
 async def _body(request: Request, *, required: tuple[str, ...], texts: tuple[str, ...]) -> dict[str, Any]:
     """Read and validate the request's JSON object. Raises HTTPException 400 or 413."""
-    body = await object_of(request)
+    body = await read_json_object(request)
     for name, value in body.items():
         if name == "rank" and "rank" in required:
             if type(value) is not int:

@@ -38,12 +38,12 @@ BACKLOG = 1024
 READ_BYTES = 64 << 10
 # Pings only close dead connections eventually. Failure detection uses the agents' heartbeats.
 PING_S = 60.0
-MAX_STRANGERS = 4096
+MAX_UNAUTHENTICATED = 4096
 REQUEST_TIMEOUT_S = 10.0
 MAX_HELLO_BYTES = 64 << 10  # an agent's hello lists its workers
 _MAX_FRAME_HEADER_BYTES = 14  # RFC 6455, section 5.2
 _STOP_TIMEOUT_S = 3
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -56,7 +56,7 @@ def bind(host: str, port: int) -> socket.socket:
     except OSError:
         raise UsageError(f"cannot listen on {host}: not an IP address or a resolvable host name") from None
     candidates = dict.fromkeys((family, address) for family, _, _, _, address in found)
-    for family, address in sorted(candidates, key=lambda one: _is_loopback(str(one[1][0]))):
+    for family, address in sorted(candidates, key=lambda item: _is_loopback(str(item[1][0]))):
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -84,7 +84,7 @@ class Config(uvicorn.Config):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.strangers: set[asyncio.BaseTransport] = set()
+        self.unauthenticated: set[asyncio.BaseTransport] = set()
         self.read_buffer = memoryview(bytearray(READ_BYTES))
 
 
@@ -96,15 +96,15 @@ class HttpProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        strangers = self.config.strangers
-        if len(strangers) >= MAX_STRANGERS:
+        unauthenticated = self.config.unauthenticated
+        if len(unauthenticated) >= MAX_UNAUTHENTICATED:
             transport.abort()
             return
-        strangers.add(transport)
+        unauthenticated.add(transport)
         self._deadline = self.loop.call_later(REQUEST_TIMEOUT_S, self._abort_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.config.strangers.discard(self.transport)
+        self.config.unauthenticated.discard(self.transport)
         if self._deadline is not None:
             self._deadline.cancel()
         super().connection_lost(exc)
@@ -136,7 +136,7 @@ class WebSocketProtocol(asyncio.BufferedProtocol):
         self._inner.connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._config.strangers.discard(self._transport)
+        self._config.unauthenticated.discard(self._transport)
         self._inner.connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -162,7 +162,7 @@ class WebSocketProtocol(asyncio.BufferedProtocol):
 
     def _on_authenticated(self) -> None:
         self._bytes_left = None
-        self._config.strangers.discard(self._transport)
+        self._config.unauthenticated.discard(self._transport)
 
     def _close_too_big(self) -> None:
         if self._transport.is_closing():
@@ -175,7 +175,7 @@ class WebSocketProtocol(asyncio.BufferedProtocol):
         self._transport.close()
 
 
-class _QuietServer(uvicorn.Server):
+class _EmbeddedServer(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
         """Leave signal handling to the command: on Ctrl-C, workers must stop before the listener."""
@@ -184,7 +184,7 @@ class _QuietServer(uvicorn.Server):
     async def main_loop(self) -> None:
         """Run uvicorn's loop, aligned with the embedded agent's polling so that both share one wakeup."""
         while not await self.on_tick(0):
-            await asyncio.sleep(_LOOK_S - time.monotonic() % _LOOK_S)
+            await asyncio.sleep(_POLL_S - time.monotonic() % _POLL_S)
 
 
 class Server:
@@ -219,8 +219,8 @@ class Server:
             timeout_graceful_shutdown=_STOP_TIMEOUT_S,
             ssl_context_factory=None if context is None else lambda *_: context,
         )
-        self.strangers = config.strangers
-        self._server = _QuietServer(config)
+        self.unauthenticated = config.unauthenticated
+        self._server = _EmbeddedServer(config)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import object_of
+from keepstep.controller.api.bodies import read_json_object
 from keepstep.core.events import FLAGS, NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
 from keepstep.errors import WireError
 
@@ -39,19 +39,19 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
 async def _body(request: Request) -> dict[str, Any]:
     """Read and validate the signal's fields. Raises HTTPException 400 or 413."""
-    body = await object_of(request)
+    body = await read_json_object(request)
     for name, value in body.items():
         if name in TEXTS:
-            fine = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
+            valid = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
         elif name in WHOLE:
-            fine = type(value) is int and 0 <= value < 1 << 31
+            valid = type(value) is int and 0 <= value < 1 << 31
         elif name in NUMBERS:
-            fine = type(value) in (int, float) and abs(value) < 1e18
+            valid = type(value) in (int, float) and abs(value) < 1e18
         elif name in FLAGS:
-            fine = isinstance(value, bool)
+            valid = isinstance(value, bool)
         else:
             raise HTTPException(400, f"unknown field {name[:40]!r}")
-        if not fine:
+        if not valid:
             raise HTTPException(400, f"{name} has an invalid value")
     for name in ("node", "source", "kind", "severity"):
         if not body.get(name):

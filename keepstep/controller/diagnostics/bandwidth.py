@@ -24,7 +24,7 @@ CLOCK_TRIES = 5
 SECRET_BYTES = 32
 
 
-class Asking(Protocol):
+class NodeClient(Protocol):
     """The part of the controller that this module uses."""
 
     @property
@@ -33,12 +33,12 @@ class Asking(Protocol):
     async def ask(self, node: str, what: str, about: Mapping[str, Any], timeout_s: float) -> Answer: ...
 
 
-async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
+async def run_link_measurement(controller: NodeClient, action: MeasureLink) -> LinkMeasured:
     """Execute a `MeasureLink` action and return the result as an event. Never raises."""
-    link = await measure_link(controller, order.node, order.to)
+    link = await measure_link(controller, action.node, action.to)
     return LinkMeasured(
-        node=order.node,
-        to=order.to,
+        node=action.node,
+        to=action.to,
         bytes_per_s=int(link["bytes_per_s"] or 0),
         latency_s=link["latency_s"] or 0.0,
         detail=link["detail"],
@@ -46,17 +46,17 @@ async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
 
 
 async def measure_link(
-    controller: Asking, node: str, to: str, *, most_bytes: int = BYTES, seconds: float = SECONDS
+    controller: NodeClient, node: str, to: str, *, max_bytes: int = BYTES, seconds: float = SECONDS
 ) -> dict[str, Any]:
     """Measure `bytes_per_s` and round-trip `latency_s` from `node` to `to`. On failure, set `detail` instead
     of raising.
     """
     link: dict[str, Any] = {"from": node, "to": to, "bytes_per_s": None, "latency_s": None, "detail": ""}
     secret = secrets.token_hex(SECRET_BYTES)
-    place = await controller.ask(to, "link.listen", {"secret": secret}, ANSWER_TIMEOUT_S)
-    if not place.ok:
-        return {**link, "detail": f"{to} cannot be measured: {place.detail}"}
-    about = {**json.loads(place.data), "secret": secret, "bytes": most_bytes, "seconds": seconds}
+    listener = await controller.ask(to, "link.listen", {"secret": secret}, ANSWER_TIMEOUT_S)
+    if not listener.ok:
+        return {**link, "detail": f"{to} cannot be measured: {listener.detail}"}
+    about = {**json.loads(listener.data), "secret": secret, "bytes": max_bytes, "seconds": seconds}
     answer = await controller.ask(node, "link.send", about, ANSWER_TIMEOUT_S)
     if not answer.ok:
         return {
@@ -68,7 +68,7 @@ async def measure_link(
     return {**link, "bytes_per_s": rate, "latency_s": found["latency_s"]}
 
 
-async def measure_network(controller: Asking) -> list[dict[str, Any]]:
+async def measure_network(controller: NodeClient) -> list[dict[str, Any]]:
     """Measure the links of a ring over all nodes, so that each node sends once and receives once."""
     nodes = sorted(controller.nodes)
     if len(nodes) < 2:
@@ -88,12 +88,12 @@ def _rounds(pairs: Sequence[tuple[str, str]]) -> list[list[tuple[str, str]]]:
     return [round_ for round_ in rounds if round_]
 
 
-async def measure_clocks(controller: Asking) -> list[dict[str, Any]]:
+async def measure_clocks(controller: NodeClient) -> list[dict[str, Any]]:
     """Measure how far each node's clock is ahead of the local one, to within `error_s`. Never raises."""
     return list(await asyncio.gather(*(_clock(controller, node) for node in sorted(controller.nodes))))
 
 
-async def _clock(controller: Asking, node: str) -> dict[str, Any]:
+async def _clock(controller: NodeClient, node: str) -> dict[str, Any]:
     best: dict[str, Any] = {"node": node, "ahead_s": None, "error_s": None, "detail": ""}
     for _ in range(CLOCK_TRIES):
         before_ns = time.time_ns()

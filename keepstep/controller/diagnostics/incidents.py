@@ -3,7 +3,7 @@ ledger.
 
 Collection starts when training resumes, or after a short timeout, so recovery never waits for it. Nodes keep
 their own dumps and return only summaries. If a worker's death explains the incident, only the first
-`ASKED_FIRST` nodes return a summary.
+`FIRST_ROUND_NODES` nodes return a summary.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ log = logging.getLogger("keepstep.controller")
 AskAll = Callable[[Sequence[str], str, Mapping[str, Any], float | None], Awaitable[Sequence[Answer]]]
 
 RECOVERY_WAIT_S = 1.0
-RETURN_WAIT_S = 5.0
+RECONNECT_WAIT_S = 5.0
 ANSWER_TIMEOUT_S = 8.0
-MAX_AT_ONCE = 4
-ASKED_FIRST = 64  # nodes, starting with those that had a failure
+MAX_CONCURRENT = 4
+FIRST_ROUND_NODES = 64  # nodes, starting with those that had a failure
 LONG_WAIT_S = 0.3  # a worker that waited this long before it died may have died because of the wait
-MAX_WAITERS_TOLD = 64
+MAX_RANKS_RECORDED = 64
 MAX_NOTABLE = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Case:
+class _Incident:
     """An incident awaiting collection, with the generation that it ended and the nodes that had failures."""
 
     incident: int
@@ -47,7 +47,7 @@ class _Case:
     victims: list[Mapping[str, Any]]  # grows when more ranks fail during recovery
 
 
-class Inquiries:
+class IncidentCollector:
     """Runs one collection per incident. `note` writes a ledger note; `say` logs a line for the user."""
 
     def __init__(
@@ -65,39 +65,39 @@ class Inquiries:
         self._generation: int | None = None
         self._newest = 0  # latest incident for which collection started
         self._victims: list[Mapping[str, Any]] = []  # of that incident
-        self._left: _Case | None = None  # incident that a previous controller did not get to
-        self._away: set[str] = set()  # nodes known to the previous controller
-        self._over: dict[int, asyncio.Event] = {}
+        self._inherited: _Incident | None = None  # incident that a previous controller did not get to
+        self._known_nodes: set[str] = set()  # nodes known to the previous controller
+        self._closed: dict[int, asyncio.Event] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._places = asyncio.Semaphore(MAX_AT_ONCE)
+        self._concurrency = asyncio.Semaphore(MAX_CONCURRENT)
         self._ending = asyncio.Event()
 
-    def wrote(self, kind: str, body: Mapping[str, Any]) -> None:
+    def on_written(self, kind: str, body: Mapping[str, Any]) -> None:
         """Handle a new ledger entry. A planned migration is only investigated if a worker dies during it."""
-        if (new := self._news(kind, body)) is not None:
+        if (new := self._new_incident(kind, body)) is not None:
             self._begin(new)
-        elif kind == "incident_closed" and (over := self._over.get(int(body["number"]))) is not None:
-            over.set()
+        elif kind == "incident_closed" and (closed := self._closed.get(int(body["number"]))) is not None:
+            closed.set()
 
     def resume(self, kind: str, body: Mapping[str, Any]) -> None:
         """Replay a previous controller's entry. Incidents that it closed or investigated are skipped."""
-        if (new := self._news(kind, body)) is not None:
-            self._left = new
+        if (new := self._new_incident(kind, body)) is not None:
+            self._inherited = new
         elif kind == "incident_closed" or (kind == "note" and body.get("about") == "evidence"):
-            self._left = None
+            self._inherited = None
         elif kind == "note" and body.get("about") == "node":
-            self._away.add(str(body["node"]))
+            self._known_nodes.add(str(body["node"]))
         elif kind == "note" and body.get("about") == "left":
-            self._away.discard(str(body["node"]))
+            self._known_nodes.discard(str(body["node"]))
 
-    def take_up(self) -> None:
+    def collect_inherited(self) -> None:
         """Start collection for the incident that a previous controller left open. The agents still have the
         data.
         """
-        if self._left is not None:
-            self._begin(self._left, self._away)
+        if self._inherited is not None:
+            self._begin(self._inherited, self._known_nodes)
 
-    def _news(self, kind: str, body: Mapping[str, Any]) -> _Case | None:
+    def _new_incident(self, kind: str, body: Mapping[str, Any]) -> _Incident | None:
         number = body.get("number")
         if kind == "generation":
             self._generation = number
@@ -109,7 +109,7 @@ class Inquiries:
         if planned or not isinstance(number, int) or number <= self._newest:
             return None
         self._newest, self._victims = number, list(body.get("victims") or ())
-        return _Case(
+        return _Incident(
             incident=number,
             generation=self._generation,
             cause=str(body.get("cause", "")),
@@ -118,9 +118,9 @@ class Inquiries:
             victims=self._victims,
         )
 
-    def _begin(self, case: _Case, away: Collection[str] = ()) -> None:
-        self._over[case.incident] = asyncio.Event()
-        task = asyncio.create_task(self._inquire(case, away), name=f"inquiry-{case.incident}")
+    def _begin(self, case: _Incident, known_nodes: Collection[str] = ()) -> None:
+        self._closed[case.incident] = asyncio.Event()
+        task = asyncio.create_task(self._collect(case, known_nodes), name=f"diagnostics-{case.incident}")
         self._tasks.add(task)
         task.add_done_callback(self._done)
 
@@ -137,35 +137,37 @@ class Inquiries:
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("failed to collect diagnostics for an incident", exc_info=error)
 
-    async def _return(self, away: Collection[str]) -> None:
-        """Wait up to `RETURN_WAIT_S` for agents to reconnect to a new controller."""
-        until_s = time.monotonic() + RETURN_WAIT_S
-        while not self._ending.is_set() and time.monotonic() < until_s and set(away) - set(self._nodes()):
+    async def _await_reconnects(self, known_nodes: Collection[str]) -> None:
+        """Wait up to `RECONNECT_WAIT_S` for agents to reconnect to a new controller."""
+        until_s = time.monotonic() + RECONNECT_WAIT_S
+        while (
+            not self._ending.is_set() and time.monotonic() < until_s and set(known_nodes) - set(self._nodes())
+        ):
             await asyncio.sleep(0.05)
 
-    async def _inquire(self, case: _Case, away: Collection[str]) -> None:
-        await self._return(away)
-        waits = [asyncio.create_task(event.wait()) for event in (self._over[case.incident], self._ending)]
+    async def _collect(self, case: _Incident, known_nodes: Collection[str]) -> None:
+        await self._await_reconnects(known_nodes)
+        waits = [asyncio.create_task(event.wait()) for event in (self._closed[case.incident], self._ending)]
         await asyncio.wait(waits, timeout=RECOVERY_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
             wait.cancel()
         nodes = sorted(self._nodes(), key=lambda node: node not in case.nodes)
-        first, others = nodes[:ASKED_FIRST], nodes[ASKED_FIRST:]
-        async with self._places:
-            told = await self._ask(case, first, ANSWER_TIMEOUT_S)
-            finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
-            if others and _explains_itself(case, finding, told):
+        first, others = nodes[:FIRST_ROUND_NODES], nodes[FIRST_ROUND_NODES:]
+        async with self._concurrency:
+            summaries = await self._ask(case, first, ANSWER_TIMEOUT_S)
+            finding = await asyncio.to_thread(compare, list(summaries.values()), tuple(case.victims))
+            if others and _is_plain_death(case, finding, summaries):
                 await self._ask(case, others, None)
             elif others:
-                told |= await self._ask(case, others, ANSWER_TIMEOUT_S)
-                finding = await asyncio.to_thread(compare, list(told.values()), tuple(case.victims))
-        del self._over[case.incident]
-        self._note(_body(case, nodes, told, finding))
-        if _is_news(finding, told):
+                summaries |= await self._ask(case, others, ANSWER_TIMEOUT_S)
+                finding = await asyncio.to_thread(compare, list(summaries.values()), tuple(case.victims))
+        del self._closed[case.incident]
+        self._note(_body(case, nodes, summaries, finding))
+        if _adds_information(finding, summaries):
             self._say(f"incident {case.incident}: {finding.text}", "info")
 
     async def _ask(
-        self, case: _Case, nodes: Sequence[str], timeout_s: float | None
+        self, case: _Incident, nodes: Sequence[str], timeout_s: float | None
     ) -> dict[str, dict[str, Any]]:
         """Ask the nodes to write their diagnostics, and return their summaries unless `timeout_s` is None."""
         about = {
@@ -175,17 +177,17 @@ class Inquiries:
             "victims": [victim["worker"] for victim in case.victims],
         }
         answers = await self._ask_all(nodes, "evidence", about, timeout_s)
-        return await understood_all(nodes, answers)
+        return await parse_summaries(nodes, answers)
 
 
-async def understood_all(nodes: Sequence[str], answers: Sequence[Answer]) -> dict[str, dict[str, Any]]:
+async def parse_summaries(nodes: Sequence[str], answers: Sequence[Answer]) -> dict[str, dict[str, Any]]:
     """Parse the summaries, keyed by node. Runs in a thread because thousands of them take seconds."""
     return await asyncio.to_thread(
-        lambda: {node: understood(answer) for node, answer in zip(nodes, answers, strict=False)}
+        lambda: {node: parse_summary(answer) for node, answer in zip(nodes, answers, strict=False)}
     )
 
 
-def understood(answer: Answer) -> dict[str, Any]:
+def parse_summary(answer: Answer) -> dict[str, Any]:
     """Parse a node's summary, or return `{"error": reason}`."""
     if not answer.ok:
         return {"error": answer.detail}
@@ -196,15 +198,15 @@ def understood(answer: Answer) -> dict[str, Any]:
     return value if isinstance(value, dict) else {"error": "the answer is not a JSON object"}
 
 
-def compare(told: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
+def compare(summaries: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
     """Determine the rank to blame from the nodes' summaries and the incident's victims."""
-    return assign_blame(rank_views(told), {victim["rank"]: victim["cause"] for victim in victims})
+    return assign_blame(rank_views(summaries), {victim["rank"]: victim["cause"] for victim in victims})
 
 
-def rank_views(told: Sequence[Mapping[str, Any]]) -> list[RankView]:
+def rank_views(summaries: Sequence[Mapping[str, Any]]) -> list[RankView]:
     """Parse the nodes' summaries, skipping malformed entries."""
     views = []
-    for summary in told:
+    for summary in summaries:
         for worker in summary.get("workers", ()):
             try:
                 views.append(_view(worker))
@@ -223,7 +225,7 @@ def _view(worker: Mapping[str, Any]) -> RankView:
         at=str(worker["at"]),
         died=not worker["alive"],
         waited_s=float(worker["waited_s"]),
-        loop_exit_step=None if (left := worker.get("loop_exit_step")) is None else int(left),
+        loop_exit_step=None if (exit_step := worker.get("loop_exit_step")) is None else int(exit_step),
         groups=tuple(
             GroupView(
                 identity=str(group["identity"]),
@@ -239,57 +241,64 @@ def _view(worker: Mapping[str, Any]) -> RankView:
 
 
 @functools.lru_cache(maxsize=4096)  # members of a group report identical calls
-def _call(sequence: int, operation: str, size: int, unended: bool, peer: int | None) -> CallView:
+def _call(sequence: int, operation: str, size: int, pending: bool, peer: int | None) -> CallView:
     return CallView(
         sequence=int(sequence),
         operation=str(operation),
         bytes=int(size),
-        open=bool(unended),
+        open=bool(pending),
         peer=None if peer is None else int(peer),
     )
 
 
-def _is_news(finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
+def _adds_information(finding: Finding, summaries: Mapping[str, Mapping[str, Any]]) -> bool:
     """Return whether the finding adds anything to the failure that the incident already reported."""
-    dead = {w["rank"] for summary in told.values() for w in summary.get("workers", ()) if not w["alive"]}
+    dead = {w["rank"] for summary in summaries.values() for w in summary.get("workers", ()) if not w["alive"]}
     if finding.kind == "outsider":
         return not set(finding.ranks) <= dead
     return finding.kind in ("mismatch", "deadlock")
 
 
-def _explains_itself(case: _Case, finding: Finding, told: Mapping[str, Mapping[str, Any]]) -> bool:
+def _is_plain_death(case: _Incident, finding: Finding, summaries: Mapping[str, Mapping[str, Any]]) -> bool:
     """Return whether a death explains the incident: the victim was not waiting, and no live rank missed a
     collective.
     """
     dead = [
-        worker for summary in told.values() for worker in summary.get("workers", ()) if not worker["alive"]
+        worker
+        for summary in summaries.values()
+        for worker in summary.get("workers", ())
+        if not worker["alive"]
     ]
     return (
         case.cause in ("death", "hardware", "node")
-        and not _is_news(finding, told)
+        and not _adds_information(finding, summaries)
         and all(float(worker["waited_s"]) < LONG_WAIT_S for worker in dead)
     )
 
 
 def _body(
-    case: _Case, nodes: Sequence[str], told: Mapping[str, Mapping[str, Any]], finding: Finding
+    case: _Incident, nodes: Sequence[str], summaries: Mapping[str, Mapping[str, Any]], finding: Finding
 ) -> dict[str, Any]:
     """Build the ledger note, bounded in size: file locations, waiting ranks and notable kernel messages."""
-    workers = [(node, worker) for node, summary in told.items() for worker in summary.get("workers", ())]
+    workers = [(node, worker) for node, summary in summaries.items() for worker in summary.get("workers", ())]
     workers.sort(key=lambda entry: (entry[1]["alive"], -float(entry[1]["waited_s"])))
     keys = ("rank", "worker", "alive", "ended", "step", "phase", "waited_s", "state", "at", "stacks_from")
-    stands = [{"node": node, **{k: worker[k] for k in keys}} for node, worker in workers[:MAX_WAITERS_TOLD]]
+    rank_states = [
+        {"node": node, **{k: worker[k] for k in keys}} for node, worker in workers[:MAX_RANKS_RECORDED]
+    ]
     return {
         "about": "evidence",
         "incident": case.incident,
         "generation": case.generation,
         "blame": finding.body(),
-        "stands": stands,
-        "nodes": [_of_node(node, told[node]) if node in told else {"node": node} for node in nodes],
+        "stands": rank_states,
+        "nodes": [
+            _node_entry(node, summaries[node]) if node in summaries else {"node": node} for node in nodes
+        ],
     }
 
 
-def _of_node(node: str, summary: Mapping[str, Any]) -> dict[str, Any]:
+def _node_entry(node: str, summary: Mapping[str, Any]) -> dict[str, Any]:
     if "error" in summary:
         return {"node": node, "error": summary["error"]}
     folders = [name for names in (summary.get("folders") or {}).values() for name in names]

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from keepstep.controller.diagnostics.incidents import AskAll, rank_views, understood_all
+from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
 from keepstep.core.detection.desync import find_outsider
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
@@ -24,16 +24,16 @@ from keepstep.core.events import Event, NodeProgressed, Progressed
 
 log = logging.getLogger("keepstep.controller")
 
-STILL_S = 5.0
-PACE_FACTOR = 4.0
+MIN_STALL_S = 5.0
+STEP_TIME_FACTOR = 4.0
 KEPT_INTERVALS = 32
 LONGEST_PAUSE_S = 60.0
-SAY_AFTER_S = 30.0
+LOG_AFTER_S = 30.0
 CHECK_INTERVAL_S = 1.0
 ANSWER_TIMEOUT_S = 5.0
 
 
-class Standstill:
+class StallDetector:
     """Runs from the first step reported until `close`. `abort` ends the job with a usage error."""
 
     def __init__(
@@ -50,38 +50,38 @@ class Standstill:
         self._say = say
         self._abort = abort or (lambda reason: say(reason, "error"))
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
-        self._moved_s = 0.0
+        self._progress_s = 0.0
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
 
-    def saw(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Record progress by any rank."""
         if isinstance(event, Progressed) or (isinstance(event, NodeProgressed) and event.steps):
             now_s = time.monotonic()
             if self._task is None:
-                self._task = asyncio.create_task(self._watch(), name="standstill")
+                self._task = asyncio.create_task(self._watch(), name="stall-detector")
             else:
-                self._intervals.append(now_s - self._moved_s)
-            self._moved_s = now_s
+                self._intervals.append(now_s - self._progress_s)
+            self._progress_s = now_s
 
     def close(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    def patience_s(self) -> float:
+    def stall_threshold_s(self) -> float:
         """Return how long the job may go without progress before it counts as stalled, given its recent step
         times.
         """
-        pace_s = PACE_FACTOR * max(self._intervals, default=0.0)
-        return max(self._shortest_stall_s(), min(pace_s, self._hang_timeout_s))
+        expected_s = STEP_TIME_FACTOR * max(self._intervals, default=0.0)
+        return max(self._shortest_stall_s(), min(expected_s, self._hang_timeout_s))
 
     def _shortest_stall_s(self) -> float:
         # All nodes of a large job may report at the same moment.
-        return max(STILL_S, 2 * progress_s(len(self._nodes())))
+        return max(MIN_STALL_S, 2 * progress_s(len(self._nodes())))
 
     async def _ask(self, question: str) -> dict[str, dict[str, Any]]:
         nodes = list(self._nodes())
-        return await understood_all(nodes, await self._ask_all(nodes, question, {}, ANSWER_TIMEOUT_S))
+        return await parse_summaries(nodes, await self._ask_all(nodes, question, {}, ANSWER_TIMEOUT_S))
 
     async def _watch(self) -> None:
         await asyncio.gather(self._watch_missing_ranks(), self._watch_step_counts())
@@ -90,7 +90,7 @@ class Standstill:
         """Poll at a fixed rate, so that a job with long steps gets its diagnosis as promptly as any other."""
         previous = None
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S if previous else STILL_S)
+            await asyncio.sleep(CHECK_INTERVAL_S if previous else MIN_STALL_S)
             diagnosis = await self._diagnose_step_counts()
             # Ranks are not sampled at the same instant. Only a real deadlock is seen twice.
             if diagnosis is not None and diagnosis == previous:
@@ -99,39 +99,39 @@ class Standstill:
             previous = diagnosis
 
     async def _diagnose_step_counts(self) -> str | None:
-        if time.monotonic() - self._moved_s < self._shortest_stall_s():
+        if time.monotonic() - self._progress_s < self._shortest_stall_s():
             return None
         exits = await self._ask("loop-exits")
         if len({step for answer in exits.values() for step in answer.get("steps", ())}) < 2:
             return None
-        told = await self._ask("stands")
-        return await asyncio.to_thread(lambda: diagnose_deadlock(rank_views(list(told.values()))))
+        summaries = await self._ask("stands")
+        return await asyncio.to_thread(lambda: diagnose_deadlock(rank_views(list(summaries.values()))))
 
     async def _watch_missing_ranks(self) -> None:
-        pause_s, due_s, said = STILL_S, 0.0, False
+        pause_s, due_s, logged = MIN_STALL_S, 0.0, False
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             now_s = time.monotonic()
-            still_s = now_s - self._moved_s
-            if still_s < self.patience_s():
-                pause_s, due_s, said = STILL_S, 0.0, False
+            stalled_s = now_s - self._progress_s
+            if stalled_s < self.stall_threshold_s():
+                pause_s, due_s, logged = MIN_STALL_S, 0.0, False
             elif now_s >= due_s:
-                text = await self._inquire()
-                if text and still_s > SAY_AFTER_S and not said:
-                    said = True
-                    self._say(f"no rank has made progress for {still_s:.0f} s: {text}", "warning")
+                text = await self._find_missing_ranks()
+                if text and stalled_s > LOG_AFTER_S and not logged:
+                    logged = True
+                    self._say(f"no rank has made progress for {stalled_s:.0f} s: {text}", "warning")
                 due_s = time.monotonic() + pause_s
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
 
-    async def _inquire(self) -> str:
+    async def _find_missing_ranks(self) -> str:
         """Notify the nodes whose ranks are being waited for. Return the finding's text, or "" if there is
         none.
         """
-        told = await self._ask("stands")
-        finding = await asyncio.to_thread(lambda: find_outsider(rank_views(list(told.values()))))
+        summaries = await self._ask("stands")
+        finding = await asyncio.to_thread(lambda: find_outsider(rank_views(list(summaries.values()))))
         if finding.kind == "nobody":
             return ""
-        for node, summary in told.items():
+        for node, summary in summaries.items():
             workers = [w["worker"] for w in summary.get("workers", ()) if w["rank"] in finding.ranks]
             if workers and finding.kind == "outsider":
                 about: dict[str, Any] = {"workers": workers}

@@ -67,16 +67,16 @@ class HostSource:
         yield from self._clock()
         memory = self._psutil.virtual_memory()
         used = 1.0 - memory.available / memory.total
-        yield self._of("memory_used", used, MEMORY_WARN, MEMORY_CRITICAL)
+        yield self._make_signal("memory_used", used, MEMORY_WARN, MEMORY_CRITICAL)
         if (stalled := self._stalled()) is not None:
-            yield self._of("memory_pressure", stalled, PRESSURE_WARN, PRESSURE_CRITICAL)
+            yield self._make_signal("memory_pressure", stalled, PRESSURE_WARN, PRESSURE_CRITICAL)
         for folder in self._folders:
             with contextlib.suppress(OSError):
                 share = self._psutil.disk_usage(str(folder)).percent / 100
-                yield self._of("disk_used", share, DISK_WARN, DISK_CRITICAL, str(folder))
-        yield from self._heat()
+                yield self._make_signal("disk_used", share, DISK_WARN, DISK_CRITICAL, str(folder))
+        yield from self._temperatures()
 
-    def _heat(self) -> Iterator[SignalSeen]:
+    def _temperatures(self) -> Iterator[SignalSeen]:
         count = 0
         for chip, sensors in self._psutil.sensors_temperatures().items():
             for sensor in sensors:
@@ -84,7 +84,7 @@ class HostSource:
                 count += 1
                 if not limit or limit <= 0 or count > MAX_SENSORS:
                     continue  # a temperature cannot be evaluated without the sensor's limit
-                yield self._of(
+                yield self._make_signal(
                     "temperature", sensor.current, limit, None, f"{chip}/{sensor.label or count}"[:64]
                 )
 
@@ -114,7 +114,7 @@ class HostSource:
         except (OSError, StopIteration, ValueError, IndexError):
             return None
 
-    def _of(
+    def _make_signal(
         self, kind: str, value: float, warn: float, critical: float | None, device: str = ""
     ) -> SignalSeen:
         return SignalSeen(

@@ -15,7 +15,7 @@ PORTS = Path("/sys/class/infiniband")
 MAX_PORTS = 128
 ACTIVE = 4
 # Increase between two readings that triggers a warning. A healthy link has a few symbol errors per hour.
-LOUD: Mapping[str, int] = {"link_downed": 1, "link_error_recovery": 1, "symbol_error": 10}
+WARN_INCREASE: Mapping[str, int] = {"link_downed": 1, "link_error_recovery": 1, "symbol_error": 10}
 
 
 class InfinibandSource:
@@ -47,10 +47,12 @@ class InfinibandSource:
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         for port in self._ports():
             device = f"{port.parent.parent.name}/{port.name}"
-            for kind, loud in LOUD.items():
+            for kind, warn_increase in WARN_INCREASE.items():
                 if (count := _number(port / "counters" / kind)) is not None:
                     rose = self._rises.rose((device, kind), count)
-                    yield self._signal(kind, device, "warn" if rose >= loud else "info", count, counter=True)
+                    yield self._signal(
+                        kind, device, "warn" if rose >= warn_increase else "info", count, counter=True
+                    )
             if (state := _number(port / "state")) is not None:
                 if state == ACTIVE:
                     self._active.add(device)

@@ -14,7 +14,7 @@ from keepstep.monitor.source import NotHereError, Place
 
 KMSG = Path("/dev/kmsg")
 MAX_DETAIL = 500
-OF_APPLICATIONS = frozenset({13, 31, 43, 45})
+APPLICATION_XIDS = frozenset({13, 31, 43, 45})
 
 _XID = re.compile(
     r"NVRM: Xid \((?:PCI:)?([0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}(?:\.\d)?)\): (\d{1,5})\b"
@@ -24,7 +24,7 @@ _MACHINE_CHECK = re.compile(r"Machine [Cc]heck (?:Exception|events logged)|Hardw
 
 def severity_of_xid(code: int) -> str:
     """Return an Xid's severity. The policy decides how to respond."""
-    return "warn" if code in OF_APPLICATIONS else "critical"
+    return "warn" if code in APPLICATION_XIDS else "critical"
 
 
 class KernelSource:

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.error import HTTPError
 
 from keepstep.core.events import SignalSeen
-from keepstep.monitor.readers import fetched
+from keepstep.monitor.readers import fetch_text
 from keepstep.monitor.source import NotHereError, Place
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -40,7 +40,7 @@ class KubernetesSource:
         self._node = node or os.environ.get("NODE_NAME", "")
         self._where = where
         self._account = account
-        self._usual: set[str] | None = None
+        self._permanent: set[str] | None = None
 
     def start(self) -> None:
         if self._where:
@@ -70,23 +70,25 @@ class KubernetesSource:
         node = json.loads(self._read())
         if not isinstance(node, dict) or not isinstance(node.get("status"), dict):
             raise ValueError(f"{self._where} is not a Node object")
-        taints = {f"{one['key']}:{one['effect']}" for one in (node.get("spec") or {}).get("taints") or ()}
-        if self._usual is None:
-            self._usual = taints
-        self._usual &= taints  # a taint that is removed and added again counts as new
+        taints = {f"{item['key']}:{item['effect']}" for item in (node.get("spec") or {}).get("taints") or ()}
+        if self._permanent is None:
+            self._permanent = taints
+        self._permanent &= taints  # a taint that is removed and added again counts as new
         for taint in sorted(taints):
-            new = taint not in self._usual and not taint.partition(":")[0].endswith(PRESSURE)
+            new = taint not in self._permanent and not taint.partition(":")[0].endswith(PRESSURE)
             yield self._signal("taint", "warn" if new else "info", taint, taint)
-        for one in node["status"].get("conditions") or ():
-            well = "True" if one["type"] == "Ready" else "False"
-            detail = f"{one['type']} {one['status']}: {one.get('reason', '')} {one.get('message', '')}"
-            yield self._signal("condition", "info" if one["status"] == well else "warn", one["type"], detail)
+        for item in node["status"].get("conditions") or ():
+            healthy = "True" if item["type"] == "Ready" else "False"
+            detail = f"{item['type']} {item['status']}: {item.get('reason', '')} {item.get('message', '')}"
+            yield self._signal(
+                "condition", "info" if item["status"] == healthy else "warn", item["type"], detail
+            )
 
     def _read(self) -> str:
         if not self._where.startswith("https://"):
-            return fetched(self._where)
+            return fetch_text(self._where)
         token = (self._account / "token").read_text().strip()  # rotated hourly
-        return fetched(
+        return fetch_text(
             self._where, headers={"Authorization": f"Bearer {token}"}, authority=self._account / "ca.crt"
         )
 

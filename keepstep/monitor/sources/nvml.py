@@ -54,36 +54,36 @@ class Gpu:
 def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
     """Yield all readings of one GPU. Raises NVMLError if the GPU is lost."""
 
-    def asked(call: Callable[..., Any], *about: Any) -> Any:
+    def query(call: Callable[..., Any], *arguments: Any) -> Any:
         """Call an NVML function. Return None if the device or driver does not support it."""
         try:
-            return call(*about)
+            return call(*arguments)
         except nvml.NVMLError as error:
             if error.value == nvml.NVML_ERROR_GPU_IS_LOST:
                 raise
             return None
 
     handle = gpu.handle
-    yield from _temperatures(nvml, handle, asked)
-    if (rows := asked(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
+    yield from _temperatures(nvml, handle, query)
+    if (rows := query(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
         yield _flag("row_remap_pending", rows[2], "warn")
         yield _flag("row_remap_failed", rows[3], "critical")
     status = nvml.c_nvmlEccSramErrorStatus_v1_t()
     status.version = nvml.nvmlEccSramErrorStatus_v1
-    if asked(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
+    if query(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
         yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
-    if (reasons := asked(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
+    if (reasons := query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
         yield _flag("clocks_thermal", reasons & HEAT, "warn")
         yield _flag("clocks_power", reasons & POWER_BRAKE, "warn")
     for kind, which in (("ecc_volatile", 0), ("ecc_aggregate", 1)):
-        count = asked(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
+        count = query(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
         if count is not None:
             yield _counted(gpu, kind, count, rises)
-    if (errors := _link_errors(nvml, handle, asked)) is not None:
+    if (errors := _link_errors(nvml, handle, query)) is not None:
         yield _counted(gpu, "nvlink_errors", errors, rises)
-    if (replays := asked(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
+    if (replays := query(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
         yield _counted(gpu, "pcie_replays", replays, rises, REPLAYS)
-    if (memory := asked(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
+    if (memory := query(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
         yield "memory_used", "info", round(memory.used / memory.total, 4), None, ""
 
 
@@ -100,35 +100,35 @@ def recovery_action(nvml: Any, gpu: Gpu) -> str:
     return f"GPU recovery action changed to {action:#x} ({name})"
 
 
-def _temperatures(nvml: Any, handle: Any, asked: Callable[..., Any]) -> Iterator[Reading]:
-    value = asked(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
+def _temperatures(nvml: Any, handle: Any, query: Callable[..., Any]) -> Iterator[Reading]:
+    value = query(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
     if value is None:  # an older driver
-        value = asked(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
+        value = query(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
     if value is not None:
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
-        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
+        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
         if not limit:  # newer devices report only the margin to the limit
-            margin = asked(nvml.nvmlDeviceGetMarginTemperature, handle)
+            margin = query(nvml.nvmlDeviceGetMarginTemperature, handle)
             limit = None if margin is None else value + margin
-        yield _warm(value, limit, "")
-    fields = asked(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
+        yield _temperature(value, limit, "")
+    fields = query(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
     if fields is not None and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
         most = nvml.NVML_TEMPERATURE_THRESHOLD_MEM_MAX
-        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
-        yield _warm(fields[0].value.uiVal, limit, "/memory")
+        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
+        yield _temperature(fields[0].value.uiVal, limit, "/memory")
 
 
-def _warm(value: float, limit: float | None, part: str) -> Reading:
+def _temperature(value: float, limit: float | None, part: str) -> Reading:
     hot = bool(limit) and value >= (limit or 0)
     return "temperature", "warn" if hot else "info", float(value), float(limit) if limit else None, part
 
 
-def _link_errors(nvml: Any, handle: Any, asked: Callable[..., Any]) -> int | None:
+def _link_errors(nvml: Any, handle: Any, query: Callable[..., Any]) -> int | None:
     """Return the error count summed over all links, or None without NVLink."""
     total: int | None = None
     for link in range(MAX_LINKS):
         for counter in LINK_COUNTERS:
-            count = asked(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
+            count = query(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
             if count is None:
                 break
             total = (total or 0) + int(count)
@@ -139,15 +139,15 @@ def _flag(kind: str, value: int, severity: str) -> Reading:
     return kind, severity if value else "info", 1.0 if value else 0.0, None, ""
 
 
-def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, loud: int = 1) -> Reading:
+def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, warn_increase: int = 1) -> Reading:
     rose = rises.rose((gpu.index, kind), float(value))
-    return kind, "warn" if rose >= loud else "info", float(value), None, ""
+    return kind, "warn" if rose >= warn_increase else "info", float(value), None, ""
 
 
 READ_S = 5.0
 MAX_EVENTS = 256  # per poll
 XID, DOUBLE_BIT, RECOVERY_ACTION = 0x8, 0x2, 0x8000
-OF_RECOVERY = 154  # the Xid with which the driver reports a recovery action
+RECOVERY_XID = 154  # the Xid with which the driver reports a recovery action
 
 
 class NvmlSource:
@@ -190,7 +190,7 @@ class NvmlSource:
         self._listen()
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        yield from self._happened()
+        yield from self._poll_events()
         if now_s < self._due_s:
             return
         self._due_s = now_s + READ_S
@@ -234,27 +234,27 @@ class NvmlSource:
             return
         for gpu in self._gpus:
             try:
-                able = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
-                if wanted := able & (XID | DOUBLE_BIT | RECOVERY_ACTION):
+                supported = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
+                if wanted := supported & (XID | DOUBLE_BIT | RECOVERY_ACTION):
                     nvml.nvmlDeviceRegisterEvents(gpu.handle, wanted, self._events)
             except nvml.NVMLError:
                 continue
 
-    def _happened(self) -> Iterator[SignalSeen]:
+    def _poll_events(self) -> Iterator[SignalSeen]:
         nvml = self._nvml
         if self._events is None:
             return
         end_s = time.monotonic() + self.interval_s
-        without_lost = False
+        resubscribed = False
         for _ in range(MAX_EVENTS):
             try:
                 event = nvml.nvmlEventSetWait_v2(self._events, 0)
             except nvml.NVMLError as error:
-                if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not without_lost:
+                if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not resubscribed:
                     # A lost GPU makes the whole event set fail from now on, so create a new set for the
                     # remaining GPUs. The periodic readings report the lost one.
                     self._listen()
-                    without_lost = True
+                    resubscribed = True
                     continue
                 if error.value in (nvml.NVML_ERROR_TIMEOUT, nvml.NVML_ERROR_GPU_IS_LOST):
                     return
@@ -262,8 +262,8 @@ class NvmlSource:
             gpu = self._gpu_of(event.device)
             if gpu is None:
                 continue
-            code = {DOUBLE_BIT: 48, RECOVERY_ACTION: OF_RECOVERY}.get(event.eventType, int(event.eventData))
-            detail = recovery_action(nvml, gpu) if code == OF_RECOVERY else ""
+            code = {DOUBLE_BIT: 48, RECOVERY_ACTION: RECOVERY_XID}.get(event.eventType, int(event.eventData))
+            detail = recovery_action(nvml, gpu) if code == RECOVERY_XID else ""
             yield self._signal(gpu, "xid", severity_of_xid(code), code=code, detail=detail)
             if time.monotonic() > end_s:
                 return

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from keepstep.core.devices import Card
 from keepstep.core.events import SignalSeen
 from keepstep.monitor.gpus import cards
-from keepstep.monitor.readers import fetched
+from keepstep.monitor.readers import fetch_text
 from keepstep.monitor.source import NotHereError, Place, Rises, judged
 from keepstep.monitor.sources.kernel import severity_of_xid
 from keepstep.monitor.sources.nvml import HEAT, KINDS, POWER_BRAKE, REPLAYS
@@ -38,7 +38,7 @@ class Metric:
     how: str = "value"
     part: str = ""
     limits: tuple[str, ...] = ()
-    loud: int = 1
+    warn_increase: int = 1
     bits: int = 0
 
 
@@ -46,13 +46,13 @@ _CLOCKS = (
     Metric(kind="clocks_thermal", how="bits", bits=HEAT),
     Metric(kind="clocks_power", how="bits", bits=POWER_BRAKE),
 )
-_OF_GPU = ("DCGM_FI_DEV_SLOWDOWN_TEMP", "DCGM_FI_DEV_GPU_MAX_OP_TEMP")
-_OF_MEMORY = ("DCGM_FI_DEV_MEM_MAX_OP_TEMP",)
+_GPU_LIMITS = ("DCGM_FI_DEV_SLOWDOWN_TEMP", "DCGM_FI_DEV_GPU_MAX_OP_TEMP")
+_MEMORY_LIMITS = ("DCGM_FI_DEV_MEM_MAX_OP_TEMP",)
 _LINKS = Metric(kind="nvlink_errors", how="counter")
 DCGM: Mapping[str, tuple[Metric, ...]] = {
     "DCGM_FI_DEV_XID_ERRORS": (Metric(kind="xid", how="code"),),
-    "DCGM_FI_DEV_GPU_TEMP": (Metric(kind="temperature", limits=_OF_GPU),),
-    "DCGM_FI_DEV_MEMORY_TEMP": (Metric(kind="temperature", part="/memory", limits=_OF_MEMORY),),
+    "DCGM_FI_DEV_GPU_TEMP": (Metric(kind="temperature", limits=_GPU_LIMITS),),
+    "DCGM_FI_DEV_MEMORY_TEMP": (Metric(kind="temperature", part="/memory", limits=_MEMORY_LIMITS),),
     "DCGM_FI_DEV_ROW_REMAP_PENDING": (Metric(kind="row_remap_pending", how="flag"),),
     "DCGM_FI_DEV_ROW_REMAP_FAILURE": (Metric(kind="row_remap_failed", how="flag"),),
     "DCGM_FI_DEV_CLOCKS_EVENT_REASONS": _CLOCKS,
@@ -61,7 +61,7 @@ DCGM: Mapping[str, tuple[Metric, ...]] = {
     "DCGM_FI_DEV_ECC_DBE_AGG_TOTAL": (Metric(kind="ecc_aggregate", how="counter"),),
     "DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": (_LINKS,),
     "DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL": (_LINKS,),
-    "DCGM_FI_DEV_PCIE_REPLAY_COUNTER": (Metric(kind="pcie_replays", how="counter", loud=REPLAYS),),
+    "DCGM_FI_DEV_PCIE_REPLAY_COUNTER": (Metric(kind="pcie_replays", how="counter", warn_increase=REPLAYS),),
 }
 
 
@@ -105,7 +105,7 @@ class PrometheusSource:
         """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        samples = list(self._samples(fetched(self._where)))
+        samples = list(self._samples(fetch_text(self._where)))
         at = {(sample.name, sample.device): sample.value for sample in samples}
         counted: defaultdict[tuple[Metric, str], float] = defaultdict(float)  # summed over links and metrics
         holders: dict[tuple[Metric, str], Card | None] = {}
@@ -120,8 +120,12 @@ class PrometheusSource:
             # A GPU that has never had an Xid may not export that metric yet.
             self._codes.setdefault(sample.device, 0)
         for (metric, device), value in counted.items():
-            severity = "warn" if self._rises.rose((metric.kind, device), value) >= metric.loud else "info"
-            yield self._of(metric, device, holders[metric, device], severity, value=value, counter=True)
+            severity = (
+                "warn" if self._rises.rose((metric.kind, device), value) >= metric.warn_increase else "info"
+            )
+            yield self._make_signal(
+                metric, device, holders[metric, device], severity, value=value, counter=True
+            )
 
     def _signal(
         self, metric: Metric, sample: _Sample, at: Mapping[tuple[str, str], float]
@@ -133,10 +137,10 @@ class PrometheusSource:
                 self._codes[sample.device] = code
                 if before in (None, code) or not code:  # ignore an Xid from before monitoring started
                     return None
-                return self._of(metric, sample.device, sample.card, severity_of_xid(code), code=code)
+                return self._make_signal(metric, sample.device, sample.card, severity_of_xid(code), code=code)
             case "flag" | "bits":
                 on = bool(int(value) & metric.bits) if metric.bits else bool(value)
-                return self._of(
+                return self._make_signal(
                     metric, sample.device, sample.card, "warn" if on else "info", value=1.0 if on else 0.0
                 )
             case _:
@@ -144,9 +148,11 @@ class PrometheusSource:
                     (at[name, sample.device] for name in metric.limits if at.get((name, sample.device))), None
                 )
                 severity = "info" if limit is None else judged(value, limit)
-                return self._of(metric, sample.device, sample.card, severity, value=value, limit=limit)
+                return self._make_signal(
+                    metric, sample.device, sample.card, severity, value=value, limit=limit
+                )
 
-    def _of(
+    def _make_signal(
         self,
         metric: Metric,
         device: str,
@@ -177,7 +183,7 @@ class PrometheusSource:
         """
         from prometheus_client.parser import text_string_to_metric_families
 
-        wanted = {*self._metrics, *_OF_GPU, *_OF_MEMORY}
+        wanted = {*self._metrics, *_GPU_LIMITS, *_MEMORY_LIMITS}
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
                 name, labels = sample.name.removesuffix("_total"), sample.labels
@@ -187,8 +193,8 @@ class PrometheusSource:
                 card = None
                 if number.isdecimal():
                     card = Card(index=int(number), uuid=uuid)
-                    if uuid and any(one.uuid for one in self._cards):
-                        card = next((one for one in self._cards if one.uuid == uuid), None)
+                    if uuid and any(item.uuid for item in self._cards):
+                        card = next((item for item in self._cards if item.uuid == uuid), None)
                         if card is None:
                             continue  # the exporter sees GPUs that this container does not have
                     part = f".{labels['GPU_I_ID']}" if labels.get("GPU_I_ID") else ""

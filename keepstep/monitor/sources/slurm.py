@@ -17,7 +17,7 @@ from keepstep.monitor.source import NotHereError, Place
 
 COMMAND = "scontrol"
 TIMEOUT_S = 10.0
-TAKEN = frozenset({"DRAIN", "DRAINING", "DRAINED", "FAIL", "FAILING", "DOWN"})
+UNAVAILABLE_STATES = frozenset({"DRAIN", "DRAINING", "DRAINED", "FAIL", "FAILING", "DOWN"})
 _STATE = re.compile(r"\bState=(\S+)")
 _REASON = re.compile(r"\bReason=(.*?)(?: \[[^\]]*\])?(?: \w+=.*)?$")
 
@@ -41,7 +41,7 @@ class SlurmSource:
         if shutil.which(COMMAND) is None:
             raise NotHereError(f"the {COMMAND} command")
         try:
-            self._ask()
+            self._query()
         except TimeoutError:
             return  # slurmctld is unreachable; retry on the next poll
         except OSError as error:
@@ -52,23 +52,23 @@ class SlurmSource:
         """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        said = self._ask()
-        if (found := _STATE.search(said)) is None:
+        output = self._query()
+        if (found := _STATE.search(output)) is None:
             raise ValueError(f"{COMMAND} reported no state for {self._node}")
         # For example "IDLE+DRAIN" or "DOWN*": a state, flags, and a suffix such as * for an unresponsive
         # node.
         states = {word.rstrip("*~#!%$@^-") for word in found[1].split("+")}
-        reason = _REASON.search(said)
+        reason = _REASON.search(output)
         yield SignalSeen(
             node=self._place.node,
             source=self.name,
             kind="state",
-            severity="warn" if states & TAKEN else "info",
+            severity="warn" if states & UNAVAILABLE_STATES else "info",
             device=self._node[:64],
             detail=(found[1] + (f": {reason[1]}" if reason else ""))[:500],
         )
 
-    def _ask(self) -> str:
+    def _query(self) -> str:
         """Return scontrol's one-line description of the node. Raises TimeoutError, or OSError with its error
         message.
         """

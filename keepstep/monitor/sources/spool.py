@@ -61,7 +61,7 @@ class DroppedReports:
             paths = sorted(islice(whole, MAX_FILES))
         for path in paths:
             try:
-                signal = reported(_taken(path), node=self._place.node)
+                signal = reported(_consume(path), node=self._place.node)
                 if signal.slot is not None:
                     card = self._cards.get(signal.slot, Card(index=signal.slot))
                     signal = self._place.about(card, signal)
@@ -78,7 +78,7 @@ class DroppedReports:
                 )
 
 
-def _taken(path: str) -> Any:
+def _consume(path: str) -> Any:
     """Read a file as JSON and delete it, even if it is invalid. Raises ValueError."""
     try:
         # Do not follow symlinks to other users' files, or block on a FIFO.

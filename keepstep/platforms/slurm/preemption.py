@@ -24,9 +24,9 @@ from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleF
 COMMAND_TIMEOUT_S = 10.0
 FREE_TIMEOUT_S = 60.0  # allows for the preempted job's grace period
 IDLE_TIMEOUT_S = 10.0  # an idle machine that does not start the agent promptly is reserved for another job
-LOOK_S = 0.1
+POLL_S = 0.1
 MAX_OUTPUT = 1 << 20
-MOST_LOOKED_AT = 20  # jobs
+MAX_CANDIDATES = 20  # jobs
 
 
 class SlurmError(Exception):
@@ -50,7 +50,7 @@ class Slurm:
     agent: Callable[[str], Sequence[str]]
     _tried: set[str] = field(default_factory=set, init=False)  # machines
 
-    async def carry_out(self, action: FindPreemptible | PreemptMachine | ReturnMachine) -> PreemptionEvent:
+    async def execute(self, action: FindPreemptible | PreemptMachine | ReturnMachine) -> PreemptionEvent:
         """Execute one action. Never raises; errors are returned in the event's `detail`."""
         match action:
             case FindPreemptible():
@@ -94,13 +94,13 @@ class Slurm:
         )
         found = []
         for line in listed.splitlines():
-            words = line.strip().split("|")
-            if len(words) == 5 and words[2] == "1" and words[3].isdecimal():
-                job, machine, _, priority, submitted = words
+            fields = line.strip().split("|")
+            if len(fields) == 5 and fields[2] == "1" and fields[3].isdecimal():
+                job, machine, _, priority, submitted = fields
                 found.append((machine not in self._tried, -int(priority), submitted, len(job), job, machine))
-        for *_, job, machine in sorted(found, reverse=True)[:MOST_LOOKED_AT]:
-            there = await _run("squeue", "--noheader", "--nodelist", machine, "--format", "%i")
-            if there.split() == [job] and await _may_return(job):
+        for *_, job, machine in sorted(found, reverse=True)[:MAX_CANDIDATES]:
+            jobs_on_machine = await _run("squeue", "--noheader", "--nodelist", machine, "--format", "%i")
+            if jobs_on_machine.split() == [job] and await _is_requeueable(job):
                 return job, machine
         raise SlurmError(
             f"no machine is idle, and no requeueable job in partition {self.partition} has a machine "
@@ -115,9 +115,8 @@ class Slurm:
             ours = partition.rstrip("*") == self.own_partition or (
                 not self.own_partition and partition.endswith("*")
             )
-            if (
-                ours and state == "idle" and machine not in self._tried
-            ):  # "idle~" is powered down, "idle*" unresponsive
+            # "idle~" is powered down, "idle*" unresponsive.
+            if ours and state == "idle" and machine not in self._tried:
                 return machine
         return ""
 
@@ -138,7 +137,7 @@ class Slurm:
         ).startswith(("PENDING", "CONFIGURING")):
             if time.monotonic() >= until_s:
                 raise SlurmError(f"the agent's job {agent_job} did not start within {limit_s:g} s: {state}")
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if not state.startswith("RUNNING"):
             raise SlurmError(f"the agent's job {agent_job} has already ended")
 
@@ -147,17 +146,17 @@ class Slurm:
         try:
             await _run("scontrol", "release", job)
         except SlurmError:
-            if "Priority=0" in await _shown(job):  # held jobs have priority 0
+            if "Priority=0" in await _job_attributes(job):  # held jobs have priority 0
                 raise
 
 
-async def _may_return(job: str) -> bool:
+async def _is_requeueable(job: str) -> bool:
     """Return whether the job can be requeued: a batch job submitted without --no-requeue."""
-    told = await _shown(job)
-    return "Requeue=1" in told and "BatchFlag=1" in told
+    attributes = await _job_attributes(job)
+    return "Requeue=1" in attributes and "BatchFlag=1" in attributes
 
 
-async def _shown(job: str) -> list[str]:
+async def _job_attributes(job: str) -> list[str]:
     """Return the job's attributes, such as "Requeue=1", or an empty list if Slurm no longer knows the job."""
     try:
         return (await _run("scontrol", "--oneliner", "show", "job", job)).split()

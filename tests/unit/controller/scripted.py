@@ -58,14 +58,14 @@ class Job:
 
     def __init__(self, folder: Path, machine: ScriptedMachine, **options: Any) -> None:
         self.machine = machine
-        self.said: list[tuple[str, str]] = []
+        self.logs: list[tuple[str, str]] = []
         self.ledger = Ledger(folder / "ledger.sqlite")
         self.controller = Controller(
             machine=machine,
             spec=SPEC,
             token=TOKEN,
             ledger=self.ledger,
-            say=lambda text, level: self.said.append((text, level)),
+            say=lambda text, level: self.logs.append((text, level)),
             **options,
         )
         self.server = Server(build_app(self.controller), bind("127.0.0.1", 0))
@@ -102,7 +102,7 @@ async def agent(job: Job, hello: AgentHello = HELLO) -> AsyncIterator[ClientConn
         yield socket
 
 
-async def heard(socket: ClientConnection) -> Any:
+async def receive(socket: ClientConnection) -> Any:
     async with asyncio.timeout(DEADLINE_S):
         return decode(await socket.recv(decode=False))
 
@@ -116,7 +116,7 @@ async def until(condition: Callable[[], bool]) -> None:
 def play(
     folder: Path,
     machine: ScriptedMachine,
-    story: Callable[[Job, asyncio.Task[int]], Awaitable[None]],
+    scenario: Callable[[Job, asyncio.Task[int]], Awaitable[None]],
     **options: Any,
 ) -> tuple[Job, int]:
     """Run a controller concurrently with a scenario, and return when the controller exits."""
@@ -127,7 +127,7 @@ def play(
         running = asyncio.create_task(job.controller.run())
         try:
             async with asyncio.timeout(DEADLINE_S * 2):
-                await story(job, running)
+                await scenario(job, running)
                 return job, await running
         finally:
             running.cancel()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from websockets.exceptions import ConnectionClosedError
 
-from keepstep.controller.shutdown import BROKEN
+from keepstep.controller.shutdown import INTERNAL_ERROR_END
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.errors import InvariantError
@@ -24,14 +24,14 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    heard,
     play,
+    receive,
     until,
 )
 
 
 def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
-    on_disk_when_said: list[int] = []
+    on_disk_when_logged: list[int] = []
     machine = ScriptedMachine(
         {
             evt.StopRequested: (
@@ -44,16 +44,16 @@ def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        def look(text: str, level: str) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        def count_entries(text: str, level: str) -> None:
             with LedgerReader(tmp_path / "ledger.sqlite") as reader:
-                on_disk_when_said.append(len(reader.entries()))
+                on_disk_when_logged.append(len(reader.entries()))
 
-        job.controller._say = look
+        job.controller._say = count_entries
         job.controller.request_stop("SIGTERM")
 
-    _, code = play(tmp_path, machine, story)
-    assert code == 5 and on_disk_when_said == [2]
+    _, code = play(tmp_path, machine, scenario)
+    assert code == 5 and on_disk_when_logged == [2]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
         assert [entry.kind for entry in reader.entries()] == ["incident", "generation", "end"]
 
@@ -71,7 +71,7 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             blocker = sqlite3.connect(tmp_path / "ledger.sqlite", isolation_level=None)
             blocker.execute(
@@ -79,17 +79,17 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
             )
             for step in range(3):
                 await socket.send(encode(progress(step)))
-            await until(lambda: sum(text == "continued" for text, _ in job.said) == 3)
+            await until(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
             status, body = await job.request("GET", "/api/incidents/7")
             assert status == 200 and body["number"] == 7
             blocker.execute("DROP TRIGGER full")
             blocker.close()
             job.controller.request_stop("SIGTERM")
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
 
-    job, _ = play(tmp_path, machine, story)
+    job, _ = play(tmp_path, machine, scenario)
     assert sum(isinstance(event, evt.PersistFailed) for event in machine.told) == 1
-    assert [text for text, level in job.said if level == "error"] == [
+    assert [text for text, level in job.logs if level == "error"] == [
         f"cannot write {tmp_path}/ledger.sqlite: disk full"
     ]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
@@ -103,47 +103,49 @@ def test_deadline_fires_without_other_events(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.Ticked: END})
     machine.deadline_s = time.monotonic() + 0.2
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         await running
 
     begun = time.monotonic()
-    _, code = play(tmp_path, machine, story)
+    _, code = play(tmp_path, machine, scenario)
     assert code == 5 and [type(event) for event in machine.told] == [evt.Ticked]
     assert time.monotonic() - begun >= 0.2
 
 
-def break_down(event: Any) -> Sequence[act.Action]:
+def crash(event: Any) -> Sequence[act.Action]:
     raise InvariantError("injected failure")
 
 
 def test_state_machine_crash_ends_the_job_with_a_hard_stop(tmp_path: Path) -> None:
-    told: list[tuple[str, Any]] = []
+    changes: list[tuple[str, Any]] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        job.controller.incidents.on_change = lambda event, about: told.append((event, about))
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller.incidents.on_change = lambda event, about: changes.append((event, about))
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert await heard(socket) == Stop(hard=True, exit_code=70, reason="internal error")
+            assert await receive(socket) == Stop(hard=True, exit_code=70, reason="internal error")
 
-    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story)
-    assert code == BROKEN.exit_code and job.said[-1][1] == "error"
-    assert told == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
+    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario)
+    assert code == INTERNAL_ERROR_END.exit_code and job.logs[-1][1] == "error"
+    assert changes == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
 
 
 def test_crashed_controller_tells_reconnecting_agents_to_retry(
     tmp_path: Path,
 ) -> None:
-    told: list[tuple[str, Any]] = []
+    changes: list[tuple[str, Any]] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        job.controller.incidents.on_change = lambda event, about: told.append((event, about))
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller.incidents.on_change = lambda event, about: changes.append((event, about))
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert await running == BROKEN.exit_code
-        with pytest.raises(ConnectionClosedError) as refused:  # the listener is still open
+            assert await running == INTERNAL_ERROR_END.exit_code
+        with pytest.raises(ConnectionClosedError) as rejected:  # the listener is still open
             async with agent(job):
                 pass
-        assert refused.value.rcvd is not None and refused.value.rcvd.code == 1013
+        assert rejected.value.rcvd is not None and rejected.value.rcvd.code == 1013
 
-    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story, outlived=True)
-    assert "the nodes continue without a controller" in job.said[-1][0] and not told, "the job has not ended"
+    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, outlived=True)
+    assert "the nodes continue without a controller" in job.logs[-1][0] and not changes, (
+        "the job has not ended"
+    )

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep.controller import failover as module
-from keepstep.controller.failover import Deputies, Succession, Superseded, one_of
+from keepstep.controller.failover import Replicator, Succession, SupersededError, one_of
 from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy
 from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
@@ -48,26 +48,26 @@ class Job:
         self.away: set[str] = set()
         self.silent: set[str] = set()
         self.full: set[str] = set()
-        self.said: list[str] = []
-        self.deputies = Deputies(
+        self.logs: list[str] = []
+        self.deputies = Replicator(
             self.ledger,
             self.ask,
             Succession(council=Council(), kit={}, after_s=1.0),
             links={name: Node(self, name) for name in self.nodes},
             note=lambda body: self.write("note", body),
-            say=lambda text, level: self.said.append(text),
+            say=lambda text, level: self.logs.append(text),
         )
         self.write("job", {})
         for number, name in enumerate(self.nodes, 1):
             hello = AgentHello(
                 version=0, token="", node=name, slots=1, pid=-1, advertise="", peer=f"10.0.0.{number}:1"
             )
-            self.deputies.met(hello, {"server": ("10.0.0.9", 1)})
+            self.deputies.on_agent_joined(hello, {"server": ("10.0.0.9", 1)})
         generation = Generation(number=0, ranks=(0, 1, 2), fresh=True)
         self.deputies.announced(generation, {number: (name, 0) for number, name in enumerate(self.nodes)})
 
     def write(self, kind: str, body: Mapping[str, Any]) -> None:
-        self.deputies.wrote([self.ledger.append(kind, body)])
+        self.deputies.on_written([self.ledger.append(kind, body)])
 
     async def ask(
         self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
@@ -86,7 +86,7 @@ class Job:
         """Run the replicator, and enter the block once it has two followers."""
         running = asyncio.create_task(self.deputies.run())
         try:
-            while "will take over the job" not in "".join(self.said):
+            while "will take over the job" not in "".join(self.logs):
                 await asyncio.sleep(0.01)
             yield
         finally:
@@ -95,9 +95,9 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
-    for name in ("LOOK_S", "RETRY_S"):
+    for name in ("POLL_S", "RETRY_S"):
         monkeypatch.setattr(module, name, 0.01)
-    monkeypatch.setattr(module, "GONE_S", 0.1)
+    monkeypatch.setattr(module, "FOLLOWER_TIMEOUT_S", 0.1)
     return Job(tmp_path)
 
 
@@ -110,7 +110,7 @@ def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
         async with job.running():
             assert job.deputies.council.seats == (FIRST_SEAT, "a", "b")
             job.write("note", {"n": 1})
-            await job.deputies.settle()
+            await job.deputies.wait_for_commit()
             newest = job.ledger.head
             assert newest in [node.hashes[-1] for node in job.nodes.values() if node.hashes]
 
@@ -118,21 +118,21 @@ def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
 
 
 def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SAY_AFTER_S", 0.05)
+    monkeypatch.setattr(module, "LOG_AFTER_S", 0.05)
 
     async def work() -> None:
         async with job.running():
             job.away = {"a", "b", "c"}
             job.write("note", {"n": 1})
-            settling = asyncio.create_task(job.deputies.settle())
-            done, _ = await asyncio.wait({settling}, timeout=0.3)
-            assert not done and job.said[-1] == "cannot commit decisions until a or b responds"
+            committing = asyncio.create_task(job.deputies.wait_for_commit())
+            done, _ = await asyncio.wait({committing}, timeout=0.3)
+            assert not done and job.logs[-1] == "cannot commit decisions until a or b responds"
             job.away = {"a", "c"}
-            job.deputies.met(
+            job.deputies.on_agent_joined(
                 AgentHello(version=0, token="", node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
                 {},
             )
-            await settling
+            await committing
 
     run(work())
 
@@ -145,7 +145,7 @@ def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) ->
         assert job.deputies.council.deputies == ("a",)
         job.away = {"a"}
         job.write("note", {"n": 1})
-        await job.deputies.settle()
+        await job.deputies.wait_for_commit()
         while job.deputies.council.deputies != ("b", "c"):
             await asyncio.sleep(0.01)
         running.cancel()
@@ -159,7 +159,7 @@ def test_nothing_is_replicated_to_a_node_with_missed_heartbeats(job: Job) -> Non
             job.silent = {"a"}
             before = len(job.nodes["a"].hashes)
             job.write("note", {"n": 1})
-            await job.deputies.settle()
+            await job.deputies.wait_for_commit()
             assert (len(job.nodes["a"].hashes), len(job.nodes["b"].hashes)) == (before, job.ledger.tip[0])
 
     run(work())
@@ -174,8 +174,8 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
             job.away = {"a", "c"}
             while job.deputies.council.deputies:
                 await asyncio.sleep(0.01)
-            await job.deputies.settle()
-            while "no other node can take over" not in job.said[-1]:
+            await job.deputies.wait_for_commit()
+            while "no other node can take over" not in job.logs[-1]:
                 await asyncio.sleep(0.01)
 
     run(work())
@@ -184,21 +184,21 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
 def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "FULL_S", 0.5)
+    monkeypatch.setattr(module, "DISK_FULL_RETRY_S", 0.5)
 
     async def work() -> None:
         async with job.running():
             job.full = {"a"}
             job.write("note", {"n": 1})
-            await job.deputies.settle()
+            await job.deputies.wait_for_commit()
             while job.deputies.council.deputies != ("b", "c"):
                 await asyncio.sleep(0.01)
             job.full = {"a", "b", "c"}
             job.write("note", {"n": 2})
-            while "no other node can take over" not in job.said[-1]:
+            while "no other node can take over" not in job.logs[-1]:
                 await asyncio.sleep(0.01)
             job.full = set()
-            while "will take over the job" not in job.said[-1]:
+            while "will take over the job" not in job.logs[-1]:
                 await asyncio.sleep(0.01)
 
     run(work())
@@ -210,8 +210,8 @@ def test_controller_is_superseded_by_a_higher_term(job: Job) -> None:
             for node in job.nodes.values():
                 node.promise.term = 2
             job.write("note", {"n": 1})
-            with pytest.raises(Superseded):
-                await job.deputies.settle()
+            with pytest.raises(SupersededError):
+                await job.deputies.wait_for_commit()
 
     run(work())
 
@@ -222,14 +222,14 @@ def test_ending_job_does_not_wait_for_commits(job: Job) -> None:
             job.away = {"a", "b", "c"}
             job.write("note", {"n": 1})
             job.deputies.release()
-            await job.deputies.settle()
+            await job.deputies.wait_for_commit()
 
     run(work())
 
 
 def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
     hello = AgentHello(version=0, token="", node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
-    job.deputies.met(hello, {"server": ("fe80::1", 1)})
+    job.deputies.on_agent_joined(hello, {"server": ("fe80::1", 1)})
     assert "here" not in job.deputies._nodes
 
 

@@ -46,15 +46,15 @@ def test_resume_restores_ranks_token_address_and_spec(run: RunDirectory) -> None
     described = dataclasses.replace(
         SPEC, job="another-name-by-default", working_dir="/elsewhere", spares=3, env={}
     )
-    taken = resume.take_up(run, described)
-    assert (taken.host, taken.port, taken.token) == ("127.0.0.1", 7, "secret")
-    assert taken.spec == dataclasses.replace(SPEC, spares=3), "only the adjustable settings change"
-    machine = taken.machine(dataclasses.replace(CONFIG, spares=3))
+    resumed = resume.take_up(run, described)
+    assert (resumed.host, resumed.port, resumed.token) == ("127.0.0.1", 7, "secret")
+    assert resumed.spec == dataclasses.replace(SPEC, spares=3), "only the adjustable settings change"
+    machine = resumed.machine(dataclasses.replace(CONFIG, spares=3))
     machine.step(Ticked(), 1.0)
     assert [row["worker"] for row in machine.snapshot()["ranks"]] == [0, 1]
-    taken.ledger.append("note", {"text": "the chain goes on"})
-    assert taken.ledger.verify().flaw is None
-    taken.ledger.close()
+    resumed.ledger.append("note", {"text": "the chain goes on"})
+    assert resumed.ledger.verify().flaw is None
+    resumed.ledger.close()
 
 
 @pytest.mark.parametrize(

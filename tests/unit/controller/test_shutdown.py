@@ -9,75 +9,75 @@ from typing import Any
 
 from websockets.asyncio.client import connect
 
-from keepstep.controller.agents.connection import HEARTBEAT, OVER
-from keepstep.controller.shutdown import FAREWELL_TIMEOUT_S, RETURN_S, SILENT_S
+from keepstep.controller.agents.connection import CLOSE_JOB_ENDED, HEARTBEAT
+from keepstep.controller.shutdown import RECONNECT_WAIT_S, STOP_TIMEOUT_S, UNRESPONSIVE_S
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Stop
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, heard, play, until
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, play, receive, until
 
 
 def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             job.controller.request_stop("SIGTERM")
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
             began_s = time.monotonic()
             for _ in range(4):  # still sending heartbeats while it stops its workers
                 await asyncio.sleep(0.5)
                 await socket.send(HEARTBEAT)
             assert not running.done()
             await running
-            assert 2.0 + SILENT_S - 0.5 < time.monotonic() - began_s < FAREWELL_TIMEOUT_S - 2
+            assert 2.0 + UNRESPONSIVE_S - 0.5 < time.monotonic() - began_s < STOP_TIMEOUT_S - 2
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_dropped_agent_can_rejoin(tmp_path: Path) -> None:
     dropped = (act.DropAgent(node=HELLO.node, reason="declared lost"),)
     machine = ScriptedMachine({evt.NodeProgressed: dropped, evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             await socket.send(encode(evt.NodeProgressed(node="n", generation=0, published=1, steps={1: 1})))
             await asyncio.wait_for(socket.wait_closed(), 10)
         async with agent(job):
-            await until(lambda: sum(isinstance(told, evt.AgentJoined) for told in machine.told) == 2)
+            await until(lambda: sum(isinstance(event, evt.AgentJoined) for event in machine.told) == 2)
             job.controller.request_stop("SIGTERM", hard=True)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_agent_being_admitted_when_the_job_ends_is_rejected(tmp_path: Path) -> None:
     """Regression: after an early Ctrl-C, the controller waited 30 s for an agent that was never told to stop."""
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        async def admits(*_: Any) -> bool:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        async def admit(*_: Any) -> bool:
             job.controller.request_stop("SIGINT")
             await running
             return True
 
-        job.controller._admission.admits = admits  # type: ignore[method-assign]
+        job.controller._admission.admit = admit  # type: ignore[method-assign]
         async with connect(job.websocket_url, proxy=None) as socket:
             await socket.send(encode(HELLO))
             await asyncio.wait_for(socket.wait_closed(), 5)
-            assert (socket.close_code, socket.close_reason) == OVER
+            assert (socket.close_code, socket.close_reason) == CLOSE_JOB_ENDED
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_agent_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.AgentJoined: END})  # before it has read its welcome
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> None:
@@ -87,15 +87,15 @@ def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> 
     machine = ScriptedMachine({evt.StopRequested: END})
     machine.nodes_away = frozenset({HELLO.node, "gone for good"})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         job.controller.request_stop("SIGTERM")
         await until(lambda: job.controller._end is not None)
         await asyncio.sleep(0.1)
         async with agent(job) as socket:
-            stop = await heard(socket)
+            stop = await receive(socket)
             assert isinstance(stop, Stop) and (stop.exit_code, stop.reason) == (5, "over")
         began_s = time.monotonic()
         await running
-        assert time.monotonic() - began_s < RETURN_S + 1
+        assert time.monotonic() - began_s < RECONNECT_WAIT_S + 1
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)

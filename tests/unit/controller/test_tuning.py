@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from keepstep.controller import tuning
-from keepstep.controller.tuning import PAUSE_S, GatheringSelector
+from keepstep.controller.tuning import PAUSE_S, BatchingSelector
 
 
 @pytest.fixture
@@ -31,75 +31,75 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 @pytest.fixture
-def selector(clock: SimpleNamespace) -> Iterator[GatheringSelector]:
+def selector(clock: SimpleNamespace) -> Iterator[BatchingSelector]:
     """Yield a selector with one socket that is always readable."""
     ours, theirs = socket.socketpair()
-    with ours, theirs, GatheringSelector() as selector:
+    with ours, theirs, BatchingSelector() as selector:
         selector.register(ours, selectors.EVENT_READ)
         theirs.send(b"x")
         yield selector
 
 
-def speak(selector: GatheringSelector, clock: SimpleNamespace, times: int) -> None:
+def receive_messages(selector: BatchingSelector, clock: SimpleNamespace, times: int) -> None:
     """Simulate this many messages within one second."""
     for _ in range(times):
         clock.now_s += 1 / times
         assert selector.select(0)
 
 
-def test_busy_loop_sleeps_before_polling(selector: GatheringSelector, clock: SimpleNamespace) -> None:
-    speak(selector, clock, 2000)
+def test_busy_loop_sleeps_before_polling(selector: BatchingSelector, clock: SimpleNamespace) -> None:
+    receive_messages(selector, clock, 2000)
     assert clock.slept == []  # polls with a zero timeout never sleep
     assert selector.select(None)
     assert clock.slept == [PAUSE_S]
 
 
-def test_sleep_does_not_exceed_the_timeout(selector: GatheringSelector, clock: SimpleNamespace) -> None:
-    speak(selector, clock, 2000)
+def test_sleep_does_not_exceed_the_timeout(selector: BatchingSelector, clock: SimpleNamespace) -> None:
+    receive_messages(selector, clock, 2000)
     selector.select(PAUSE_S / 4)
     assert clock.slept == [PAUSE_S / 4]
 
 
-def test_quiet_loop_does_not_sleep(selector: GatheringSelector, clock: SimpleNamespace) -> None:
-    speak(selector, clock, 2000)
-    speak(selector, clock, 500)
+def test_quiet_loop_does_not_sleep(selector: BatchingSelector, clock: SimpleNamespace) -> None:
+    receive_messages(selector, clock, 2000)
+    receive_messages(selector, clock, 500)
     assert selector.select(None)
     assert clock.slept == []
 
 
 def test_idle_select_waits_for_the_full_timeout(clock: SimpleNamespace) -> None:
-    with GatheringSelector() as selector:
+    with BatchingSelector() as selector:
         before_s = time.monotonic()
         assert selector.select(0.05) == []
         assert time.monotonic() - before_s >= 0.05
 
 
-class Known:
+class Cyclic:
     """An object in a reference cycle, like links and tasks."""
 
     def __init__(self) -> None:
         self.me = self
 
 
-def searched(thing: object) -> bool:
-    return any(one is thing for one in gc.get_objects())
+def is_tracked(thing: object) -> bool:
+    return any(item is thing for item in gc.get_objects())
 
 
 def test_full_collection_freezes_survivors():
     with tuning.short_pauses():
-        known = Known()
+        cyclic = Cyclic()
         gc.collect()
-        assert not searched(known)
-        assert searched(Known())  # new objects are still tracked
-    assert searched(known)
+        assert not is_tracked(cyclic)
+        assert is_tracked(Cyclic())  # new objects are still tracked
+    assert is_tracked(cyclic)
 
 
 def test_frozen_garbage_is_collected_after_the_unfreeze_interval(monkeypatch):
-    monkeypatch.setattr(tuning, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(tuning, "UNFREEZE_INTERVAL_S", 0.0)
     with tuning.short_pauses():
-        known = Known()
+        cyclic = Cyclic()
         gc.collect()
-        gone = weakref.ref(known)
-        del known
+        gone = weakref.ref(cyclic)
+        del cyclic
         gc.collect()
         assert gone() is None

@@ -27,8 +27,7 @@ SECRET = "a secret of the receiver"
 
 
 class Receiver:
-    """An HTTP server. `answers` lists the responses in order, each a status or "hang"; the last one repeats.
-    """
+    """An HTTP server. `answers` lists the responses in order, each a status or "hang"; the last one repeats."""
 
     def __init__(self, context: ssl.SSLContext | None = None) -> None:
         self.answers: list[int | str] = [204]
@@ -72,9 +71,9 @@ class Receiver:
 
 @pytest.fixture
 def receiver() -> Iterator[Receiver]:
-    one = Receiver()
-    yield one
-    one.close()
+    item = Receiver()
+    yield item
+    item.close()
 
 
 @pytest.fixture
@@ -89,13 +88,13 @@ def incident(number: int = 1, **more: Any) -> dict[str, Any]:
     return {"number": number, "cause": "death", "reason": "rank 1 died", "evidence": {"1": "secret"}, **more}
 
 
-class Story:
+class Harness:
     """A webhook and its log messages. The request timeout is generous for loaded machines."""
 
     def __init__(self, url: str, secret: str | None = SECRET, **limits: float) -> None:
-        self.said: list[str] = []
+        self.logs: list[str] = []
         limits = {"first_pause_s": 0.02, "request_timeout_s": 15.0, **limits}
-        self.hook = Webhook(url, secret, "job-1", lambda text, level: self.said.append(text), **limits)
+        self.hook = Webhook(url, secret, "job-1", lambda text, level: self.logs.append(text), **limits)
 
     async def until(self, found: Callable[[], bool]) -> None:
         async with asyncio.timeout(20):
@@ -105,17 +104,17 @@ class Story:
 
 def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     async def run() -> None:
-        story = Story(receiver.url)
-        book = IncidentBook()
-        book.on_change = story.hook.tell
-        story.hook.start()
-        book.add("incident", incident(), 1.0)
-        book.add("incident_phase", incident(generations=[1]), 2.0)
-        book.add("incident_closed", incident(resolution="rebuilt", total_s=0.2), 3.0)
-        await story.until(lambda: len(receiver.seen) == 2)
-        await story.hook.close()
-        assert story.hook.numbers() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
-        assert story.said == []
+        harness = Harness(receiver.url)
+        index = IncidentBook()
+        index.on_change = harness.hook.tell
+        harness.hook.start()
+        index.add("incident", incident(), 1.0)
+        index.add("incident_phase", incident(generations=[1]), 2.0)
+        index.add("incident_closed", incident(resolution="rebuilt", total_s=0.2), 3.0)
+        await harness.until(lambda: len(receiver.seen) == 2)
+        await harness.hook.close()
+        assert harness.hook.numbers() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
+        assert harness.logs == []
 
     asyncio.run(run())
     bodies = [json.loads(body) for _, _, body in receiver.seen]
@@ -136,18 +135,18 @@ def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
     victims = [{"rank": rank, "reason": "y" * 10_000} for rank in range(2000)]
 
     async def run() -> None:
-        story = Story(receiver.url)
-        story.hook.start()
-        story.hook.tell("incident.opened", incident(reason="x" * 10_000, victims=victims))
-        await story.until(lambda: story.hook.counts["delivered"] == 1)
-        await story.hook.close()
+        harness = Harness(receiver.url)
+        harness.hook.start()
+        harness.hook.tell("incident.opened", incident(reason="x" * 10_000, victims=victims))
+        await harness.until(lambda: harness.hook.counts["delivered"] == 1)
+        await harness.hook.close()
 
     asyncio.run(run())
     body = receiver.seen[0][2]
-    told = json.loads(body)["incident"]
-    assert told["reason"] == "x" * 2000 + "..."
-    assert [victim["rank"] for victim in told["victims"]] == list(range(100))
-    assert {victim["reason"] for victim in told["victims"]} == {"y" * 2000 + "..."}
+    payload = json.loads(body)["incident"]
+    assert payload["reason"] == "x" * 2000 + "..."
+    assert [victim["rank"] for victim in payload["victims"]] == list(range(100))
+    assert {victim["reason"] for victim in payload["victims"]} == {"y" * 2000 + "..."}
     assert len(body) < 210_000
 
 
@@ -155,16 +154,16 @@ def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> No
     receiver.answers = [500, "hang", 503, 200]
 
     async def run() -> None:
-        story = Story(receiver.url, request_timeout_s=0.5)
-        story.hook.start()
-        story.hook.tell("incident.opened", incident(1))
-        story.hook.tell("incident.closed", incident(1))
+        harness = Harness(receiver.url, request_timeout_s=0.5)
+        harness.hook.start()
+        harness.hook.tell("incident.opened", incident(1))
+        harness.hook.tell("incident.closed", incident(1))
         assert not receiver.seen, "queuing does not wait for the receiver"
-        await story.until(lambda: story.hook.counts["delivered"] == 2)
-        await story.hook.close()
+        await harness.until(lambda: harness.hook.counts["delivered"] == 2)
+        await harness.hook.close()
         # On a loaded machine, other requests may time out too.
-        assert story.hook.counts["retried"] >= 3
-        assert "delivery failed" in story.said[0] and "succeeding again" in story.said[1]
+        assert harness.hook.counts["retried"] >= 3
+        assert "delivery failed" in harness.logs[0] and "succeeding again" in harness.logs[1]
 
     asyncio.run(run())
     numbers = [headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen]
@@ -175,12 +174,12 @@ def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: R
     receiver.answers = [302]
 
     async def run() -> None:
-        story = Story(receiver.url, secret=None, max_age_s=0.3)
-        story.hook.start()
-        story.hook.tell("incident.opened", incident())
-        await story.until(lambda: story.hook.counts["dropped"] == 1)
-        await story.hook.close()
-        assert "HTTP status 302" in story.said[0] and "dropped a webhook message" in story.said[1]
+        harness = Harness(receiver.url, secret=None, max_age_s=0.3)
+        harness.hook.start()
+        harness.hook.tell("incident.opened", incident())
+        await harness.until(lambda: harness.hook.counts["dropped"] == 1)
+        await harness.hook.close()
+        assert "HTTP status 302" in harness.logs[0] and "dropped a webhook message" in harness.logs[1]
 
     asyncio.run(run())
     assert {path for path, _, _ in receiver.seen} == {"/hook"}
@@ -189,17 +188,17 @@ def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: R
 
 def test_queue_and_close_are_bounded_when_the_receiver_is_down(closed_url: str) -> None:
     async def run() -> None:
-        story = Story(closed_url, first_pause_s=60.0)
-        story.hook.start()
+        harness = Harness(closed_url, first_pause_s=60.0)
+        harness.hook.start()
         for number in range(MAX_WAITING + 50):
-            story.hook.tell("incident.opened", incident(number, reason="x" * 10_000))
-        assert story.hook.numbers()["waiting"] == MAX_WAITING
+            harness.hook.tell("incident.opened", incident(number, reason="x" * 10_000))
+        assert harness.hook.numbers()["waiting"] == MAX_WAITING
         # One line for the dropped messages and one for the failed delivery.
-        await story.until(lambda: len(story.said) == 2)
+        await harness.until(lambda: len(harness.logs) == 2)
         async with asyncio.timeout(20):  # the next retry is at least 30 s away
-            await story.hook.close(timeout_s=0.2)
-        assert story.hook.numbers()["waiting"] == 0 and story.hook.counts["dropped"] == MAX_WAITING + 50
-        assert len(story.said) == 2, "each failure is logged once"
+            await harness.hook.close(timeout_s=0.2)
+        assert harness.hook.numbers()["waiting"] == 0 and harness.hook.counts["dropped"] == MAX_WAITING + 50
+        assert len(harness.logs) == 2, "each failure is logged once"
 
     asyncio.run(run())
 
@@ -208,15 +207,15 @@ def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
     receiver.answers = [503, 204]
 
     async def run() -> None:
-        story = Story(receiver.url, first_pause_s=60.0)
-        book = IncidentBook()
-        book.on_change = story.hook.tell
-        story.hook.start()
-        book.add("incident", incident(), 1.0)
-        await story.until(lambda: story.hook.counts["retried"] == 1)
-        book.add("end", {"exit_code": 137, "reason": "rank 1 died", "steps": 12, "by": ""}, 2.0)
-        await story.hook.close(timeout_s=15.0)  # the next retry is at least 30 s away
-        assert story.hook.numbers() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
+        harness = Harness(receiver.url, first_pause_s=60.0)
+        index = IncidentBook()
+        index.on_change = harness.hook.tell
+        harness.hook.start()
+        index.add("incident", incident(), 1.0)
+        await harness.until(lambda: harness.hook.counts["retried"] == 1)
+        index.add("end", {"exit_code": 137, "reason": "rank 1 died", "steps": 12, "by": ""}, 2.0)
+        await harness.hook.close(timeout_s=15.0)  # the next retry is at least 30 s away
+        assert harness.hook.numbers() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
 
     asyncio.run(run())
     last = json.loads(receiver.seen[-1][2])
@@ -250,12 +249,14 @@ def test_untrusted_certificate_prevents_delivery(tmp_path: Path) -> None:
     receiver = Receiver(context)
 
     async def run() -> None:
-        story = Story(receiver.url)
-        story.hook.start()
-        story.hook.tell("incident.opened", incident())
-        await story.until(lambda: bool(story.said))
-        await story.hook.close(timeout_s=0.1)
-        assert story.hook.counts["delivered"] == 0 and "certificate verify failed" in story.said[0].lower()
+        harness = Harness(receiver.url)
+        harness.hook.start()
+        harness.hook.tell("incident.opened", incident())
+        await harness.until(lambda: bool(harness.logs))
+        await harness.hook.close(timeout_s=0.1)
+        assert (
+            harness.hook.counts["delivered"] == 0 and "certificate verify failed" in harness.logs[0].lower()
+        )
 
     try:
         asyncio.run(run())

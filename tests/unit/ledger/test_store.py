@@ -26,7 +26,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "ledger.sqlite"
 
 
-def filled(path: Path, count: int = 6) -> None:
+def write_entries(path: Path, count: int = 6) -> None:
     with Ledger(path) as ledger:
         for number in range(count):
             ledger.append("note", {"number": number})
@@ -63,7 +63,7 @@ def test_hash_matches_the_documented_format() -> None:
 
 
 def test_reopened_ledger_continues_its_chain(path: Path) -> None:
-    filled(path, 2)
+    write_entries(path, 2)
     with Ledger(path) as ledger:
         ledger.append_all([("note", {"n": 3}), ("note", {"n": 4})])
         assert [entry.sequence for entry in ledger.entries()] == [1, 2, 3, 4]
@@ -98,7 +98,7 @@ def test_reader_sees_new_entries_and_cannot_write(path: Path) -> None:
 
 
 def test_closed_ledger_is_one_file_readable_in_a_read_only_directory(path: Path, tmp_path: Path) -> None:
-    filled(path)
+    write_entries(path)
     assert not path.with_name("ledger.sqlite-wal").exists()
     alone = tmp_path / "alone"
     alone.mkdir()
@@ -116,7 +116,7 @@ def test_second_writer_is_rejected(path: Path) -> None:
 
 
 def test_triggers_reject_updates_and_deletes(path: Path) -> None:
-    filled(path)
+    write_entries(path)
     db = sqlite3.connect(path)
     with pytest.raises(sqlite3.IntegrityError, match="append-only"):
         db.execute("UPDATE entries SET body = '{}' WHERE sequence = 2")
@@ -151,7 +151,7 @@ REHASHED = entry_hash(3, 7, "note", "{}", "f" * 64)
     ],
 )
 def test_verify_reports_the_first_invalid_entry(path: Path, statement: str, flaw: str) -> None:
-    filled(path)
+    write_entries(path)
     tamper(path, statement)
     with LedgerReader(path) as reader:
         found = reader.verify().flaw
@@ -159,7 +159,7 @@ def test_verify_reports_the_first_invalid_entry(path: Path, statement: str, flaw
 
 
 def test_altered_and_rehashed_entry_breaks_the_next_link(path: Path) -> None:
-    filled(path)
+    write_entries(path)
     with LedgerReader(path) as reader:
         old = reader.entries()[2]
     fresh = entry_hash(3, old.time_ns, "note", "{}", old.previous)
@@ -169,7 +169,7 @@ def test_altered_and_rehashed_entry_breaks_the_next_link(path: Path) -> None:
 
 
 def test_newer_format_is_a_one_line_error(path: Path) -> None:
-    filled(path)
+    write_entries(path)
     db = sqlite3.connect(path)
     db.execute("PRAGMA user_version = 2")
     db.close()
@@ -177,11 +177,11 @@ def test_newer_format_is_a_one_line_error(path: Path) -> None:
         with pytest.raises(UsageError, match="newer Keepstep") as caught:
             opener(path)
         assert "\n" not in str(caught.value)
-    with LedgerReader_version(path, 1) as reader:
+    with open_with_version(path, 1) as reader:
         assert len(reader.entries()) == 6
 
 
-def LedgerReader_version(path: Path, version: int) -> LedgerReader:  # noqa: N802
+def open_with_version(path: Path, version: int) -> LedgerReader:
     db = sqlite3.connect(path)
     db.execute(f"PRAGMA user_version = {version}")
     db.close()
@@ -273,5 +273,5 @@ def test_write_fails_at_the_file_size_limit_and_resumes_when_it_is_lifted(path: 
     done = subprocess.run(
         [sys.executable, "-c", LIMITED, str(path)], capture_output=True, text=True, timeout=60, check=True
     )
-    said, flaw = json.loads(done.stdout)
-    assert said.startswith("cannot write") and flaw is None
+    message, flaw = json.loads(done.stdout)
+    assert message.startswith("cannot write") and flaw is None

@@ -8,11 +8,11 @@ from keepstep.config.settings import SOURCES
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Act, Rule
 from keepstep.launcher.health_sources import CLASSES
 
-OF_THE_NODE = ("host", "infiniband")  # their signals apply to the node, not to a slot
+NODE_LEVEL_SOURCES = ("host", "infiniband")  # their signals apply to the node, not to a slot
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
 
-def about(source: str, kind: str) -> list[Rule]:
+def rules_for(source: str, kind: str) -> list[Rule]:
     """Return the default rules that match this signal, except for catch-all rules."""
     return [
         rule
@@ -24,7 +24,7 @@ def about(source: str, kind: str) -> list[Rule]:
 
 
 def default_action(source: str, kind: str, what: str) -> str:
-    rules = about(source, kind)
+    rules = rules_for(source, kind)
     if what.endswith("display only"):
         return "none"
     if any(rule.codes for rule in rules):
@@ -32,7 +32,7 @@ def default_action(source: str, kind: str, what: str) -> str:
     if not rules:
         return "alert (`others`)"
     [rule] = rules
-    drains = rule.action is Act.MIGRATE and source in OF_THE_NODE
+    drains = rule.action is Act.MIGRATE and source in NODE_LEVEL_SOURCES
     words = f"{'drain' if drains else rule.action.value} (`{rule.name}`)"
     return f"warn: alert (`others`); critical: {words}" if rule.severity == "critical" else words
 

@@ -7,26 +7,26 @@ import threading
 from collections.abc import Callable, Iterator
 
 from keepstep.core.events import HealthSeen, SignalSeen
-from keepstep.monitor.runner import MAX_OF_A_POLL, MAX_SIGNALS, Watch
+from keepstep.monitor.runner import MAX_SIGNALS, MAX_SIGNALS_PER_POLL, Watch
 from keepstep.monitor.source import NotHereError
 
 LIMIT_S = 30.0
 
 
-class Scripted:
+class ScriptedSource:
     """A fake source. `polls` are called in order, and the last one repeats."""
 
     needs = "nothing"
     interval_s = 0.01
 
-    def __init__(self, name: str, *polls: Callable[[], list[SignalSeen]], lacks: str = "") -> None:
+    def __init__(self, name: str, *polls: Callable[[], list[SignalSeen]], missing: str = "") -> None:
         self.name = name
-        self._polls, self._lacks = list(polls), lacks
+        self._polls, self._missing = list(polls), missing
         self.closed = threading.Event()
 
     def start(self) -> None:
-        if self._lacks:
-            raise NotHereError(self._lacks)
+        if self._missing:
+            raise NotHereError(self._missing)
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         yield from (self._polls.pop(0) if len(self._polls) > 1 else self._polls[0])()
@@ -39,7 +39,7 @@ def signal(source: str, kind: str = "k") -> SignalSeen:
     return SignalSeen(node="n", source=source, kind=kind, severity="info")
 
 
-def watched(
+def run_until(
     watch: Watch, until: Callable[[list[SignalSeen]], bool]
 ) -> tuple[list[SignalSeen], list[HealthSeen]]:
     """Run until the signals satisfy `until`."""
@@ -75,8 +75,8 @@ def test_hung_source_is_reported_and_others_continue() -> None:
         free.wait(LIMIT_S)
         return []
 
-    good = Scripted("good", lambda: [signal("good")])
-    bad = Scripted("bad", hang, list)
+    good = ScriptedSource("good", lambda: [signal("good")])
+    bad = ScriptedSource("bad", hang, list)
     watch = Watch("n", [bad, good], deadline_s=0.1)
     after: list[int] = []
 
@@ -87,7 +87,7 @@ def test_hung_source_is_reported_and_others_continue() -> None:
                 free.set()
         return "is responding again" in states(signals, "bad")
 
-    signals, _ = watched(watch, until)
+    signals, _ = run_until(watch, until)
     assert states(signals, "bad") == ["running", "has not responded for 0.1 s", "is responding again"]
     assert good.closed.wait(LIMIT_S) and bad.closed.wait(LIMIT_S)
 
@@ -96,23 +96,23 @@ def test_failing_source_is_reported_once_per_error_and_recovers() -> None:
     def fail() -> list[SignalSeen]:
         raise RuntimeError("no such register")
 
-    source = Scripted("s", fail, fail, fail, lambda: [signal("s")])
-    signals, _ = watched(Watch("n", [source]), lambda found: any(s.kind == "k" for s in found))
+    source = ScriptedSource("s", fail, fail, fail, lambda: [signal("s")])
+    signals, _ = run_until(Watch("n", [source]), lambda found: any(s.kind == "k" for s in found))
     assert states(signals, "s")[:2] == ["running", "failed: RuntimeError: no such register"]
     assert len(states(signals, "s")) <= 3
 
 
 def test_missing_requirement_is_logged_only_for_requested_sources() -> None:
-    said: list[str] = []
-    quiet, named = Scripted("quiet", lacks="a driver"), Scripted("named", lacks="a command")
-    watch = Watch("n", [quiet, named], asked=["named"], say=lambda text, level: said.append(text))
-    signals, _ = watched(watch, lambda found: len(found) >= 2)
-    assert said == ["health source named: requires a command"]
+    logs: list[str] = []
+    quiet, named = ScriptedSource("quiet", missing="a driver"), ScriptedSource("named", missing="a command")
+    watch = Watch("n", [quiet, named], asked=["named"], say=lambda text, level: logs.append(text))
+    signals, _ = run_until(watch, lambda found: len(found) >= 2)
+    assert logs == ["health source named: requires a command"]
     assert states(signals, "quiet") == ["requires a driver"]
 
 
 def test_signals_per_poll_and_per_message_are_limited() -> None:
-    source = Scripted("s", lambda: [signal("s", str(i)) for i in range(3 * MAX_OF_A_POLL)], list)
-    signals, messages = watched(Watch("n", [source]), lambda found: len(found) >= MAX_OF_A_POLL)
-    assert sum(s.kind != "source" for s in signals) == MAX_OF_A_POLL
+    source = ScriptedSource("s", lambda: [signal("s", str(i)) for i in range(3 * MAX_SIGNALS_PER_POLL)], list)
+    signals, messages = run_until(Watch("n", [source]), lambda found: len(found) >= MAX_SIGNALS_PER_POLL)
+    assert sum(s.kind != "source" for s in signals) == MAX_SIGNALS_PER_POLL
     assert max(len(m.signals) for m in messages) <= MAX_SIGNALS

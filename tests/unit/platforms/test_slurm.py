@@ -23,9 +23,9 @@ class Commands:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         for name in ("sinfo", "squeue", "scontrol", "sbatch", "scancel"):
-            self.does(name, "")
+            self.script(name, "")
 
-    def does(self, name: str, script: str) -> None:
+    def script(self, name: str, script: str) -> None:
         path = self.folder / name
         path.write_text(f'#!/bin/sh\necho "{name} $*" >> {self.folder}/calls\n{script}\n')
         path.chmod(0o755)
@@ -38,8 +38,8 @@ class Commands:
 def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     found = Commands(tmp_path)
-    found.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle~'")
-    found.does(
+    found.script("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle~'")
+    found.script(
         "squeue",
         f"""case "$*" in
         *RUNNING*) printf '{RUNS}' ;;
@@ -49,26 +49,26 @@ def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
         *"--jobs 77"*) echo "RUNNING None" ;;
         esac""",
     )
-    found.does("scontrol", 'echo "JobId=$4 Requeue=1 BatchFlag=1"')
-    found.does("sbatch", "echo 77")
+    found.script("scontrol", 'echo "JobId=$4 Requeue=1 BatchFlag=1"')
+    found.script("sbatch", "echo 77")
     return found
 
 
-def lender() -> Slurm:
+def make_slurm() -> Slurm:
     return Slurm(job="gpt", partition="scav", own_partition="", agent=lambda node: ["agent", node])
 
 
-def does(one: Slurm, *actions: FindPreemptible | PreemptMachine | ReturnMachine) -> list[PreemptionEvent]:
+def execute(item: Slurm, *actions: FindPreemptible | PreemptMachine | ReturnMachine) -> list[PreemptionEvent]:
     async def all_of_them() -> list[PreemptionEvent]:
-        return [await one.carry_out(action) for action in actions]
+        return [await item.execute(action) for action in actions]
 
     return asyncio.run(all_of_them())
 
 
 def test_idle_machine_is_preferred_over_preemption(commands: Commands) -> None:
-    commands.does("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle'")
+    commands.script("sinfo", "echo 'n6|scav|idle'; echo 'n7|train*|idle'")
     idle = PreemptMachine(number=1, machine="n7", lent_job="", node="borrowed-1")
-    found, taken, again = does(lender(), FindPreemptible(number=1), idle, FindPreemptible(number=2))
+    found, taken, again = execute(make_slurm(), FindPreemptible(number=1), idle, FindPreemptible(number=2))
     assert found == PreemptibleFound(number=1, machine="n7")
     assert isinstance(taken, MachinePreempted) and (taken.agent_job, taken.detail) == ("77", "")
     assert not [call for call in commands.calls() if "requeuehold" in call]
@@ -76,8 +76,8 @@ def test_idle_machine_is_preferred_over_preemption(commands: Commands) -> None:
 
 
 def test_agent_is_submitted_exclusively_before_the_victim_is_requeued(commands: Commands) -> None:
-    found, taken, back = does(
-        lender(), FindPreemptible(number=1), TAKE, ReturnMachine(number=1, lent_job="11", agent_job="")
+    found, taken, back = execute(
+        make_slurm(), FindPreemptible(number=1), TAKE, ReturnMachine(number=1, lent_job="11", agent_job="")
     )
     assert found == PreemptibleFound(number=1, job="12", machine="n2"), (
         "lowest priority, then latest submission"
@@ -92,20 +92,22 @@ def test_agent_is_submitted_exclusively_before_the_victim_is_requeued(commands: 
 
 
 def test_job_that_cannot_be_requeued_is_skipped(commands: Commands) -> None:
-    commands.does(
+    commands.script(
         "scontrol", 'case "$4" in 12) echo "Requeue=0 BatchFlag=1" ;; *) echo "Requeue=1 BatchFlag=1" ;; esac'
     )
-    assert does(lender(), FindPreemptible(number=1)) == [PreemptibleFound(number=1, job="11", machine="n1")]
-    commands.does("scontrol", 'echo "Requeue=1 BatchFlag=0"')
-    [none] = does(lender(), FindPreemptible(number=1))
+    assert execute(make_slurm(), FindPreemptible(number=1)) == [
+        PreemptibleFound(number=1, job="11", machine="n1")
+    ]
+    commands.script("scontrol", 'echo "Requeue=1 BatchFlag=0"')
+    [none] = execute(make_slurm(), FindPreemptible(number=1))
     assert isinstance(none, PreemptibleFound) and not none.machine and "no requeueable job" in none.detail
 
 
 def test_errors_are_reported_and_release_fails_only_for_a_held_job(commands: Commands) -> None:
-    refused = "echo 'error: Access/permission denied' >&2; exit 1"
+    denied = "echo 'error: Access/permission denied' >&2; exit 1"
     back = ReturnMachine(number=1, lent_job="11", agent_job="77")
-    commands.does("scontrol", refused)
-    [taken] = does(lender(), TAKE)
+    commands.script("scontrol", denied)
+    [taken] = execute(make_slurm(), TAKE)
     detail = "scontrol requeuehold: error: Access/permission denied"
     assert taken == MachinePreempted(number=1, agent_job="77", detail=detail)
     for shown, outcome in (
@@ -113,8 +115,8 @@ def test_errors_are_reported_and_release_fails_only_for_a_held_job(commands: Com
         ("echo 'Invalid job id specified' >&2; exit 1", ""),
         ("echo Priority=0 JobState=PENDING", "scontrol release: error: Access/permission denied"),
     ):
-        commands.does("scontrol", f'case "$1" in release) {refused} ;; *) {shown} ;; esac')
-        assert does(lender(), back) == [MachineReturned(number=1, detail=outcome)]
+        commands.script("scontrol", f'case "$1" in release) {denied} ;; *) {shown} ;; esac')
+        assert execute(make_slurm(), back) == [MachineReturned(number=1, detail=outcome)]
 
 
 @pytest.mark.parametrize(
@@ -137,9 +139,9 @@ def test_hung_command_is_killed_and_reported(
     action: FindPreemptible | PreemptMachine | ReturnMachine,
 ) -> None:
     monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 0.2)
-    commands.does(silent, f"echo $$ > {commands.folder}/pid; exec sleep 60")
+    commands.script(silent, f"echo $$ > {commands.folder}/pid; exec sleep 60")
     began_s = time.monotonic()
-    [answer] = does(lender(), action)
+    [answer] = execute(make_slurm(), action)
     assert time.monotonic() - began_s < 10
     assert answer.detail == f"{silent} did not answer within 0.2 s"
     assert not Path("/proc", (commands.folder / "pid").read_text().strip()).exists()
@@ -149,7 +151,7 @@ def test_agent_start_timeout_includes_slurms_reason(
     commands: Commands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preemption, "FREE_TIMEOUT_S", 0.2)
-    commands.does("squeue", "echo 'PENDING Priority'")
-    [taken] = does(lender(), TAKE)
+    commands.script("squeue", "echo 'PENDING Priority'")
+    [taken] = execute(make_slurm(), TAKE)
     assert isinstance(taken, MachinePreempted) and taken.agent_job == "77"
     assert taken.detail == "the agent's job 77 did not start within 0.2 s: PENDING Priority"

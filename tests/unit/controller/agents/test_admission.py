@@ -15,7 +15,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed
 
 from keepstep.controller.agents import batching
-from keepstep.controller.agents.batching import FEW_AGENTS
+from keepstep.controller.agents.batching import BATCHING_THRESHOLD
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.types import Generation
@@ -35,7 +35,7 @@ def machine() -> ScriptedMachine:
     return ScriptedMachine({evt.StopRequested: END, evt.AgentJoined: BEGIN})
 
 
-async def refusal(job: Job, hello: AgentHello) -> tuple[int, str]:
+async def rejection(job: Job, hello: AgentHello) -> tuple[int, str]:
     """Return the close code and reason with which this hello is rejected."""
     async with connect(job.websocket_url, proxy=None) as sock:
         await sock.send(encode(hello))
@@ -51,12 +51,12 @@ async def drain(sock: ClientConnection) -> None:
         await sock.recv(decode=False)
 
 
-def tell(tmp_path: Path, story: Any) -> Job:
-    async def whole(job: Job, running: asyncio.Task[int]) -> None:
-        await story(job)
+def run_with_stop(tmp_path: Path, scenario: Any) -> Job:
+    async def wrapper(job: Job, running: asyncio.Task[int]) -> None:
+        await scenario(job)
         job.controller.request_stop("SIGTERM")
 
-    job, _ = play(tmp_path, machine(), whole)
+    job, _ = play(tmp_path, machine(), wrapper)
     return job
 
 
@@ -82,13 +82,13 @@ def listener() -> Iterator[socket.socket]:
         ({"token": read_token(TOKEN)}, "this token is read-only"),
     ],
 )
-def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
-    async def story(job: Job) -> None:
-        code, reason = await refusal(job, replace(HELLO, **changed))
-        assert 4400 <= code < 4500 and said in reason
+def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], expected: str) -> None:
+    async def scenario(job: Job) -> None:
+        code, reason = await rejection(job, replace(HELLO, **changed))
+        assert 4400 <= code < 4500 and expected in reason
 
-    told = tell(tmp_path, story).machine.told
-    assert not any(isinstance(event, evt.AgentJoined) for event in told)
+    events = run_with_stop(tmp_path, scenario).machine.told
+    assert not any(isinstance(event, evt.AgentJoined) for event in events)
 
 
 def test_unreachable_agent_is_rejected_with_a_fix(tmp_path: Path) -> None:
@@ -96,37 +96,37 @@ def test_unreachable_agent_is_rejected_with_a_fix(tmp_path: Path) -> None:
         closed.bind(("127.0.0.1", 0))
         peer = f"127.0.0.1:{closed.getsockname()[1]}"  # bound but not listening
 
-        async def story(job: Job) -> None:
-            code, reason = await refusal(job, replace(HELLO, peer=peer))
+        async def scenario(job: Job) -> None:
+            code, reason = await rejection(job, replace(HELLO, peer=peer))
             assert code == 4404 and peer in reason and "--advertise" in reason
 
-        job = tell(tmp_path, story)
-    (line,) = [text for text, _ in job.said if "rejected" in text]
+        job = run_with_stop(tmp_path, scenario)
+    (line,) = [text for text, _ in job.logs if "rejected" in text]
     assert peer in line and "it connects from 127.0.0.1" in line and "--advertise" in line
 
 
 def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, peer=f"127.0.0.1:{listener.getsockname()[1]}")):
             pass
 
-    assert any(isinstance(event, evt.AgentJoined) for event in tell(tmp_path, story).machine.told)
+    assert any(isinstance(event, evt.AgentJoined) for event in run_with_stop(tmp_path, scenario).machine.told)
 
 
 def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job):
-            code, reason = await refusal(job, replace(HELLO, pid=os.getpid()))
+            code, reason = await rejection(job, replace(HELLO, pid=os.getpid()))
             assert code == 4410 and "choose a different name with --node" in reason
         async with agent(job, replace(HELLO, pid=os.getpid())):
             pass  # the first one has left
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("few_agents", [0, FEW_AGENTS])  # with and without batching
+@pytest.mark.parametrize("threshold", [0, BATCHING_THRESHOLD])  # with and without batching
 @pytest.mark.parametrize(
-    ("lie", "expected"),
+    ("report", "expected"),
     [
         (evt.WorkerExited(worker=7, status=0), "n reported on worker 7, which runs on m"),
         (evt.ProbeAnswered(node="m", by="m", outcome="silent"), "n reported on behalf of m"),
@@ -142,36 +142,36 @@ def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_report_is_logged_and_closes_the_connection(
-    tmp_path: Path, lie: evt.Event, said: str, few_agents: int, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, report: evt.Event, expected: str, threshold: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "FEW_AGENTS", few_agents)
+    monkeypatch.setattr(batching, "BATCHING_THRESHOLD", threshold)
 
-    async def story(job: Job) -> None:
-        async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as liar:
+    async def scenario(job: Job) -> None:
+        async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as sender:
             await until(lambda: len(job.machine.told) == 2)
-            await liar.send(encode(lie))
+            await sender.send(encode(report))
             with pytest.raises(ConnectionClosed) as closed:
-                await drain(liar)
+                await drain(sender)
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 4400
 
-    job = tell(tmp_path, story)
-    assert sum(said in text for text, level in job.said if level == "error") == 1
-    assert not any(type(event) is type(lie) for event in job.machine.told)
+    job = run_with_stop(tmp_path, scenario)
+    assert sum(expected in text for text, level in job.logs if level == "error") == 1
+    assert not any(type(event) is type(report) for event in job.machine.told)
 
 
 def test_agent_cannot_claim_another_nodes_workers(tmp_path: Path) -> None:
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, node="m", workers=(7,))):
-            _, reason = await refusal(job, replace(HELLO, workers=(7,)))
+            _, reason = await rejection(job, replace(HELLO, workers=(7,)))
             assert "worker 7 runs on m" in reason
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
 def test_read_only_token_cannot_stop_the_job(tmp_path: Path) -> None:
     reader = read_token(TOKEN)
 
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         for path in ("/api/status", "/api/incidents"):
             status, _ = await job.request("GET", path, token=reader)
             assert status == 200
@@ -179,7 +179,7 @@ def test_read_only_token_cannot_stop_the_job(tmp_path: Path) -> None:
         assert status == 403 and "is read-only" in body["error"]
         assert not any(isinstance(event, evt.StopRequested) for event in job.machine.told)
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
 def test_token_files_are_private_and_removed_with_the_address(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from keepstep.wire.deltas import changed
 from keepstep.wire.messages import AnnounceChange
 
 
-def told(announce: Announce, **more: str) -> Announce:
+def with_peers(announce: Announce, **more: str) -> Announce:
     return Announce(generation=announce.generation, reason="", peers={**announce.peers, **more})
 
 
@@ -23,18 +23,18 @@ def test_agents_with_different_previous_announcements_converge() -> None:
     announcer = Announcer()
 
     def send(action: Announce | AnnounceTo) -> list[str]:
-        heard = []
+        recipients = []
         for link, data in announcer.bytes_for(links, action):
             message = decode(data)
             is_change = isinstance(message, AnnounceChange)
             known[link.node] = changed(known.get(link.node), message) if is_change else message
-            heard.append(link.node)
-        return heard
+            recipients.append(link.node)
+        return recipients
 
     first = Announce(generation=Generation(number=0, ranks=(0, 1)), reason="begin", peers={"a": "a:1"})
     assert send(first) == ["a", "b", "c"]
-    assert send(AnnounceTo(node="b", announce=told(first, b="b:1"))) == ["b"]
+    assert send(AnnounceTo(node="b", announce=with_peers(first, b="b:1"))) == ["b"]
     assert send(AnnounceTo(node="nowhere", announce=first)) == []
-    newest = told(first, b="b:1", c="c:1")
+    newest = with_peers(first, b="b:1", c="c:1")
     assert send(newest) == ["a", "b", "c"]
     assert {tuple(announce.peers) for announce in known.values()} == {("a", "b", "c")}

@@ -29,8 +29,8 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    heard,
     play,
+    receive,
     until,
 )
 
@@ -51,10 +51,10 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            got = [await heard(socket) for _ in range(5)]
-            assert [type(one) for one in got] == [
+            got = [await receive(socket) for _ in range(5)]
+            assert [type(item) for item in got] == [
                 act.StartWorker,
                 act.StandBy,
                 act.Announce,
@@ -63,9 +63,9 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
             ]
             assert got[2].generation == generation
             await socket.send(encode(evt.WorkerExited(worker=4, status=-9, first_evidence_s=-1.5)))
-            assert await heard(socket) == Stop(hard=False, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[0] == evt.AgentJoined(node="n", slots=3, workers=())
     exited = machine.told[1]
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
@@ -78,19 +78,19 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
 def test_batched_reports_stay_in_order_with_other_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "FEW_AGENTS", 0)
+    monkeypatch.setattr(batching, "BATCHING_THRESHOLD", 0)
     steps = [evt.NodeProgressed(node="n", generation=0, published=n, steps={4: n}) for n in (1, 2)]
     exits = [evt.WorkerExited(worker=worker, status=-9) for worker in (5, 6)]
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             for event in (steps[0], exits[0], steps[1], exits[1]):
                 await socket.send(encode(event))
             await until(lambda: exits[1] in machine.told)
             job.controller.request_stop("SIGTERM", hard=True)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[1:5] == [steps[0], exits[0], steps[1], exits[1]]
 
 
@@ -110,18 +110,18 @@ def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
         await until(lambda: len(machine.told) == 2)
         await job.controller._events.put(evt.WorkerIdle(worker=1, readiness="warm"))
         await until(lambda: len(machine.told) == 3)
         async with agent(job, AgentHello(**{**_fields(HELLO), "workers": (8,)})) as socket:
-            assert (await heard(socket)).worker == 8
+            assert (await receive(socket)).worker == 8
             job.controller.request_stop("SIGTERM")
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [type(event) for event in machine.told[:4]] == [
         *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerIdle, evt.AgentJoined)
     ]
@@ -135,7 +135,7 @@ def _fields(hello: AgentHello) -> dict[str, Any]:
 def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.HeartbeatResumed: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             for _ in range(15):
                 await asyncio.sleep(0.1)
@@ -145,7 +145,7 @@ def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
             await socket.send(HEARTBEAT)
             await running
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     silent = next(event for event in machine.told if isinstance(event, evt.HeartbeatMissed))
     assert silent.node == "n" and silent.silent_s > 1.0
 
@@ -153,7 +153,7 @@ def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
 def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             await until(lambda: bool(machine.told))
             time.sleep(2.5)
@@ -161,20 +161,20 @@ def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> 
             await asyncio.sleep(0.3)
             job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
 
 
 def test_intervals_grow_with_the_number_of_agents() -> None:
-    told: list[Any] = []
+    events: list[Any] = []
     links = {f"n{number}": connection.AgentLink(f"n{number}") for number in range(1000)}
-    beats = Heartbeats(links, SPEC, told.append, 1.0)
+    beats = Heartbeats(links, SPEC, events.append, 1.0)
     first, last = links["n0"], links["n999"]
     first.heartbeat_s, first._tasks = 0.25, (object(),)  # type: ignore[assignment]
     assert beats.welcome(last).heartbeat_s == 0.5 == first.heartbeat_s
-    told_anew = first._waiting.get_nowait()
-    assert (told_anew.heartbeat_s, told_anew.progress_s) == (0.5, 5.0)
-    assert beats.welcome(last).heartbeat_s == 0.5 and first._waiting.empty(), "sent only once"
+    update = first._queue.get_nowait()
+    assert (update.heartbeat_s, update.progress_s) == (0.5, 5.0)
+    assert beats.welcome(last).heartbeat_s == 0.5 and first._queue.empty(), "sent only once"
 
 
 def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
         await until(lambda: not job.controller._links["n"].connected)
@@ -196,7 +196,7 @@ def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None
         )
         await running
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert "has stopped reading messages" in machine.told[-1].reason  # type: ignore[union-attr]
 
 
@@ -212,20 +212,20 @@ def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None
     ],
 )
 def test_invalid_first_message_is_rejected_with_the_reason(
-    tmp_path: Path, first: bytes, code: int, said: str
+    tmp_path: Path, first: bytes, code: int, expected: str
 ) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with connect(job.websocket_url, proxy=None) as socket:
             await socket.send(first)
             with pytest.raises(ConnectionClosed) as closed:
-                await heard(socket)
+                await receive(socket)
         assert closed.value.rcvd is not None and closed.value.rcvd.code == code
-        assert said in closed.value.rcvd.reason and TOKEN not in closed.value.rcvd.reason
+        assert expected in closed.value.rcvd.reason and TOKEN not in closed.value.rcvd.reason
         job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [type(event) for event in machine.told] == [evt.StopRequested]
 
 
@@ -242,30 +242,30 @@ def test_invalid_first_message_is_rejected_with_the_reason(
 def test_forbidden_message_closes_the_connection(tmp_path: Path, message: bytes) -> None:
     machine = ScriptedMachine({evt.StopRequested: END, evt.AgentLost: ()})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             await socket.send(message)
             with pytest.raises(ConnectionClosed) as closed:
-                await heard(socket)
+                await receive(socket)
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 4400
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [event.signal for event in machine.told if isinstance(event, evt.StopRequested)] == ["SIGINT"]
 
 
 def test_oversized_message_closes_the_connection(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             with contextlib.suppress(ConnectionClosed):
                 await socket.send(bytes((16 << 20) + 1))
             with pytest.raises(ConnectionClosed):
-                await heard(socket)
+                await receive(socket)
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
@@ -273,26 +273,26 @@ def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
         {evt.WorkerIdle: (act.StartWorker(worker=3, node="n", slot=0, reason="r"),), evt.StopRequested: END}
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as old, agent(job) as new:
             with pytest.raises(ConnectionClosed):
-                await heard(old)
+                await receive(old)
             await new.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert (await heard(new)).worker == 3
+            assert (await receive(new)).worker == 3
             job.controller.request_stop("SIGINT")
-            assert isinstance(await heard(new), Stop)
+            assert isinstance(await receive(new), Stop)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
 def test_second_stop_during_shutdown_is_hard(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             job.controller.request_stop("SIGINT")
-            assert await heard(socket) == Stop(hard=False, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
             job.controller.request_stop("SIGINT", hard=True)
-            assert await heard(socket) == Stop(hard=True, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=True, exit_code=5, reason="over")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)

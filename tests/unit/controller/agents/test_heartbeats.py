@@ -15,7 +15,7 @@ from keepstep.controller.api.server import READ_BYTES
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
-from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, heard, play, until
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, play, receive, until
 
 
 def run_with_agent(
@@ -87,7 +87,7 @@ def test_message_queued_just_before_a_drop_is_still_sent(tmp_path: Path) -> None
         release = act.Release(workers=(1,))
         link.send(encode(release))
         link.drop()
-        assert await heard(socket) == release
+        assert await receive(socket) == release
         await until(lambda: not link.connected)
 
     run_with_agent(tmp_path, scenario)

@@ -28,11 +28,11 @@ class Link(AgentLink):
 def test_large_broadcast_yields_to_other_tasks() -> None:
     async def scenario() -> None:
         links = {str(number): Link(str(number)) for number in range(1000)}
-        telling = asyncio.create_task(ask_all(links, tuple(links), "evidence", {}, None))
+        sending = asyncio.create_task(ask_all(links, tuple(links), "evidence", {}, None))
         await asyncio.sleep(0)
-        told = sum(len(link.sent) for link in links.values())
-        assert 0 < told < 100
-        assert await telling == [] and all(link.sent for link in links.values())
+        sent = sum(len(link.sent) for link in links.values())
+        assert 0 < sent < 100
+        assert await sending == [] and all(link.sent for link in links.values())
 
     asyncio.run(scenario())
 

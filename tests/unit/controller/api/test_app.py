@@ -33,7 +33,7 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         paths = (
             "/api/job",
             "/api/status",
@@ -58,7 +58,7 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         for wrong in ("", "-1", "x", "1" * 100):
             assert (await job.request("GET", f"/api/status?most={wrong}"))[0] == 400
         status, body = await job.request("GET", "/api/incidents")
-        assert status == 200 and [one["number"] for one in body["incidents"]] == [1]
+        assert status == 200 and [item["number"] for item in body["incidents"]] == [1]
         assert (await job.request("GET", "/api/incidents/1"))[1]["reason"] == "why"
         assert await job.request("GET", "/api/incidents/2") == (404, {"error": "there is no incident 2"})
         assert (await job.request("GET", "/nonsense"))[0] == 404
@@ -72,7 +72,7 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
             {"stopping": True, "hard": True},
         )
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[-1] == evt.StopRequested(signal="API", hard=True)
 
 
@@ -89,18 +89,18 @@ def test_listener_binds_to_loopback_and_closes_on_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
     urls: list[str] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         urls.append(job.server.url)
         assert job.server._sock.getsockname()[0] == "127.0.0.1"
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     with pytest.raises(ConnectionRefusedError):
         http.client.HTTPConnection(urls[0].removeprefix("http://"), timeout=5).connect()
 
 
 def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> None:
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
         await until(lambda: not job.controller.nodes)
@@ -108,4 +108,4 @@ def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> Non
         assert (await job.request("GET", "/api/nodes/n/logs"))[0] == 503
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, ScriptedMachine({evt.StopRequested: END}), story)
+    play(tmp_path, ScriptedMachine({evt.StopRequested: END}), scenario)

@@ -15,7 +15,7 @@ from keepstep.ledger.store import LedgerReader
 from tests.unit.controller.scripted import END, Job, ScriptedMachine, play
 
 
-class Refusing(ScriptedMachine):
+class RejectingMachine(ScriptedMachine):
     """Knows only backfill job 1."""
 
     def refusal(self, event: Any) -> str | None:
@@ -27,14 +27,14 @@ class Refusing(ScriptedMachine):
 
 
 def test_invalid_backfill_requests_get_one_line_errors(tmp_path: Path) -> None:
-    machine = Refusing({evt.StopRequested: END})
+    machine = RejectingMachine({evt.StopRequested: END})
     good = {"command": ["a", "-b"], "directory": "/x", "priority": -3, "by": "me"}
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async def post(path: str, body: object) -> tuple[int, Any]:
             return await job.request("POST", f"/api/fill{path}", body=json.dumps(body).encode())
 
-        for wrong in (
+        for invalid in (
             [],
             {},
             {**good, "command": "a -b"},
@@ -48,18 +48,18 @@ def test_invalid_backfill_requests_get_one_line_errors(tmp_path: Path) -> None:
             {**good, "directory": "/x\ny"},
             {**good, "nonsense": 1},
         ):
-            status, said = await post("", wrong)
-            assert status == 400 and "\n" not in said["error"], wrong
-        for wrong in ({}, {"fill": "1"}, {"fill": 1, "more": 2}):
-            assert (await post("/remove", wrong))[0] == 400
+            status, response = await post("", invalid)
+            assert status == 400 and "\n" not in response["error"], invalid
+        for invalid in ({}, {"fill": "1"}, {"fill": 1, "more": 2}):
+            assert (await post("/remove", invalid))[0] == 400
         assert await post("/remove", {"fill": 2}) == (409, {"error": "there is no such backfill job"})
         assert (await post("", good))[0] == (await post("/remove", {"fill": 1}))[0] == 202
         assert (await job.request("POST", "/api/fill", "guess", json.dumps(good).encode()))[0] == 401
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
-    play(tmp_path, machine, story)
-    asked = [event for event in machine.told if isinstance(event, (BackfillAdded, BackfillRemoved))]
-    assert asked == [
+    play(tmp_path, machine, scenario)
+    requests = [event for event in machine.told if isinstance(event, (BackfillAdded, BackfillRemoved))]
+    assert requests == [
         BackfillAdded(command=("a", "-b"), directory="/x", priority=-3, by="me"),
         BackfillRemoved(fill=1),
     ]
@@ -68,14 +68,14 @@ def test_invalid_backfill_requests_get_one_line_errors(tmp_path: Path) -> None:
 def test_accepted_request_is_already_in_the_ledger(tmp_path: Path) -> None:
     """Even with a slow disk, a controller that is killed right after responding must not lose the request."""
     queued = act.Persist(kind="note", body={"about": "fill", "stage": "queued"})
-    machine = Refusing({evt.StopRequested: END, BackfillAdded: [queued]})
+    machine = RejectingMachine({evt.StopRequested: END, BackfillAdded: [queued]})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        at_once = job.ledger.append_all
-        job.ledger.append_all = lambda items: time.sleep(0.3) or at_once(items)  # type: ignore[method-assign]
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        append_all = job.ledger.append_all
+        job.ledger.append_all = lambda items: time.sleep(0.3) or append_all(items)  # type: ignore[method-assign]
         status, _ = await job.request("POST", "/api/fill", body=b'{"command": ["a"]}')
         assert status == 202
         assert [entry.kind for entry in LedgerReader(tmp_path / "ledger.sqlite").entries()] == ["note"]
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)

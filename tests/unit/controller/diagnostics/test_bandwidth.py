@@ -57,8 +57,8 @@ def test_unreachable_node_is_reported_with_its_address() -> None:
             if what == "link.listen":
                 with socket.socket() as taken:
                     taken.bind(("127.0.0.1", 0))  # bound but not listening
-                    place = {"host": "127.0.0.1", "port": taken.getsockname()[1]}
-                return Answer(request=1, ok=True, data=json.dumps(place).encode())
+                    listener = {"host": "127.0.0.1", "port": taken.getsockname()[1]}
+                return Answer(request=1, ok=True, data=json.dumps(listener).encode())
             return await super().ask(node, what, about, timeout_s)
 
     link = asyncio.run(measure_link(Unreachable(a="127.0.0.1", b="127.0.0.2"), "a", "b"))
@@ -68,58 +68,58 @@ def test_unreachable_node_is_reported_with_its_address() -> None:
 
 
 def test_listener_serves_only_clients_with_the_secret() -> None:
-    async def story() -> dict[str, Any]:
+    async def scenario() -> dict[str, Any]:
         nodes, secret = Nodes(a="127.0.0.1"), secrets.token_hex(32)
-        place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
+        listener = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
 
-        def stranger() -> bytes:
-            with socket.create_connection((place["host"], place["port"]), 5) as connection:
+        def unauthenticated_client() -> bytes:
+            with socket.create_connection((listener["host"], listener["port"]), 5) as connection:
                 connection.sendall(bytes(32))
                 return connection.recv(1)
 
-        assert await asyncio.to_thread(stranger) == b""
-        about = {**place, "secret": secret, "bytes": 1 << 20, "seconds": 1.0}
+        assert await asyncio.to_thread(unauthenticated_client) == b""
+        about = {**listener, "secret": secret, "bytes": 1 << 20, "seconds": 1.0}
         return json.loads((await nodes.ask("a", "link.send", about, 5)).data)
 
-    assert asyncio.run(story())["bytes"] == 1 << 20
+    assert asyncio.run(scenario())["bytes"] == 1 << 20
 
 
 def test_listener_rejects_plaintext_when_the_job_uses_tls(tmp_path: Path) -> None:
-    async def story() -> dict[str, Any]:
+    async def scenario() -> dict[str, Any]:
         tls, secret = Authority(tmp_path / "ca").issue("node"), "ab" * 32
         nodes = Nodes(tls, a="127.0.0.1", b="127.0.0.2")
-        place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
+        listener = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
 
-        def stranger() -> bytes:
+        def unauthenticated_client() -> bytes:
             """Connect with the secret but without a certificate."""
-            with socket.create_connection((place["host"], place["port"]), 5) as connection:
+            with socket.create_connection((listener["host"], listener["port"]), 5) as connection:
                 connection.sendall(bytes.fromhex(secret) + b".")
                 with contextlib.suppress(ConnectionError):
                     return connection.recv(100)
                 return b""
 
-        assert b"." not in await asyncio.to_thread(stranger)
-        about = {**place, "secret": secret, "bytes": 1 << 20, "seconds": 1.0}
+        assert b"." not in await asyncio.to_thread(unauthenticated_client)
+        about = {**listener, "secret": secret, "bytes": 1 << 20, "seconds": 1.0}
         return json.loads((await nodes.ask("b", "link.send", about, 5)).data)
 
-    assert asyncio.run(story())["bytes"] == 1 << 20
+    assert asyncio.run(scenario())["bytes"] == 1 << 20
 
 
 def test_listener_closes_after_a_measurement() -> None:
-    async def story() -> int:
+    async def scenario() -> int:
         nodes, secret = Nodes(a="127.0.0.1"), secrets.token_hex(32)
-        place = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
-        about = {**place, "secret": secret, "bytes": 1, "seconds": 1.0}
+        listener = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
+        about = {**listener, "secret": secret, "bytes": 1, "seconds": 1.0}
         await nodes.ask("a", "link.send", about, 5)
         until_s = time.monotonic() + 10
         while time.monotonic() < until_s:
             with socket.socket() as probe:
-                if probe.connect_ex((place["host"], place["port"])):
+                if probe.connect_ex((listener["host"], listener["port"])):
                     return 0
             await asyncio.sleep(0.01)
         return 1
 
-    assert asyncio.run(story()) == 0
+    assert asyncio.run(scenario()) == 0
 
 
 def test_clock_offset_is_within_its_reported_error() -> None:

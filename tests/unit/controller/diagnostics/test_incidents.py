@@ -11,15 +11,17 @@ from typing import Any
 
 import pytest
 
-from keepstep.controller.diagnostics.incidents import ASKED_FIRST, Inquiries
+from keepstep.controller.diagnostics.incidents import FIRST_ROUND_NODES, IncidentCollector
 from keepstep.wire.messages import Answer
 
-NODES = [f"node{number:03}" for number in range(3 * ASKED_FIRST)]
+NODES = [f"node{number:03}" for number in range(3 * FIRST_ROUND_NODES)]
 LOST = 150  # rank and node
-OUTSIDE = 170
+MISSING = 170
 
 
-def stand(rank: int, *, alive: bool = True, inside: bool = True, waited_s: float = 0.1) -> dict[str, Any]:
+def rank_state(
+    rank: int, *, alive: bool = True, inside: bool = True, waited_s: float = 0.1
+) -> dict[str, Any]:
     entered = 5 if inside else 4
     calls = [[number, "allreduce", 8, number == 5, None] for number in range(1, entered + 1)]
     group = {"identity": "g", "label": "all", "size": len(NODES), "group_rank": rank}
@@ -43,10 +45,10 @@ class Fleet:
     diagnostics.
     """
 
-    def __init__(self, stands: Mapping[int, dict[str, Any]]) -> None:
-        self.stands = stands
-        self.told: list[str] = []
-        self.kept: list[str] = []
+    def __init__(self, rank_states: Mapping[int, dict[str, Any]]) -> None:
+        self.rank_states = rank_states
+        self.answered: list[str] = []
+        self.dump_only: list[str] = []
 
     async def ask_all(
         self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
@@ -57,30 +59,34 @@ class Fleet:
             "reason": "SIGKILL",
             "victims": [LOST],
         }
-        (self.kept if timeout_s is None else self.told).extend(nodes)
+        (self.dump_only if timeout_s is None else self.answered).extend(nodes)
         return [] if timeout_s is None else [self.answer(node) for node in nodes]
 
     def answer(self, node: str) -> Answer:
         rank = NODES.index(node)
-        summary = {"node": node, "workers": [self.stands.get(rank, stand(rank))], "folder": f"f/{node}"}
+        summary = {
+            "node": node,
+            "workers": [self.rank_states.get(rank, rank_state(rank))],
+            "folder": f"f/{node}",
+        }
         return Answer(request=1, ok=True, data=json.dumps(summary).encode())
 
 
-def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
+def collect(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
     """Return the ledger note for an incident in which rank LOST failed."""
     notes: list[dict[str, Any]] = []
 
     async def scenario() -> None:
-        inquiries = Inquiries(
+        collector = IncidentCollector(
             ask_all=fleet.ask_all, nodes=lambda: NODES, note=notes.append, say=lambda *_: None
         )
-        inquiries.wrote("generation", {"number": 0})
+        collector.on_written("generation", {"number": 0})
         victims = [{"node": NODES[LOST], "rank": LOST, "worker": LOST, "cause": cause}]
         incident = {"number": 1, "cause": cause, "reason": "SIGKILL", "victims": victims}
-        inquiries.wrote("incident", incident)
-        inquiries.wrote("incident_closed", incident)
+        collector.on_written("incident", incident)
+        collector.on_written("incident_closed", incident)
         await asyncio.sleep(0)
-        await inquiries.finish(10)
+        await collector.finish(10)
 
     asyncio.run(scenario())
     (note,) = notes
@@ -89,30 +95,30 @@ def inquire(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
 
 
 def test_plain_death_collects_summaries_from_few_nodes() -> None:
-    fleet = Fleet({LOST: stand(LOST, alive=False, inside=False)})
-    note = inquire(fleet)
-    assert len(fleet.told) == ASKED_FIRST and fleet.told[0] == NODES[LOST]
-    assert sorted(fleet.told + fleet.kept) == NODES
+    fleet = Fleet({LOST: rank_state(LOST, alive=False, inside=False)})
+    note = collect(fleet)
+    assert len(fleet.answered) == FIRST_ROUND_NODES and fleet.answered[0] == NODES[LOST]
+    assert sorted(fleet.answered + fleet.dump_only) == NODES
     assert note["blame"]["ranks"] == [LOST]
     assert note["nodes"][0]["folder"] == f"f/{NODES[LOST]}" and note["nodes"][-1] == {"node": NODES[-1]}
 
 
 @pytest.mark.parametrize(
-    ("stands", "cause"),
+    ("rank_states", "cause"),
     [
         pytest.param(
-            {LOST: stand(LOST, alive=False, waited_s=600), OUTSIDE: stand(OUTSIDE, inside=False)},
+            {LOST: rank_state(LOST, alive=False, waited_s=600), MISSING: rank_state(MISSING, inside=False)},
             "death",
             id="death after a long wait",
         ),
-        pytest.param({OUTSIDE: stand(OUTSIDE, inside=False)}, "suspicion", id="no death"),
+        pytest.param({MISSING: rank_state(MISSING, inside=False)}, "suspicion", id="no death"),
     ],
 )
 def test_all_nodes_are_queried_when_another_rank_may_be_to_blame(
-    stands: dict[int, dict[str, Any]], cause: str
+    rank_states: dict[int, dict[str, Any]], cause: str
 ) -> None:
-    fleet = Fleet(stands)
-    note = inquire(fleet, cause)
-    assert sorted(fleet.told) == NODES and not fleet.kept
-    assert note["blame"]["ranks"] == [LOST if cause == "death" else OUTSIDE]
-    assert f"rank {OUTSIDE} had not entered" in note["blame"]["text"]
+    fleet = Fleet(rank_states)
+    note = collect(fleet, cause)
+    assert sorted(fleet.answered) == NODES and not fleet.dump_only
+    assert note["blame"]["ranks"] == [LOST if cause == "death" else MISSING]
+    assert f"rank {MISSING} had not entered" in note["blame"]["text"]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from keepstep.controller.diagnostics import log_collection
-from keepstep.controller.diagnostics.log_collection import Bringing
+from keepstep.controller.diagnostics.log_collection import LogCollector
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.messages import Answer
 
@@ -45,13 +45,13 @@ class Nodes:
             await asyncio.Event().wait()
         return [Answer(request=1, ok=True, data=f"{what} {about.get('incident')}".encode())]
 
-    def bring(self, hurry: bool = False, generation: int | None = 0) -> None:
+    def collect(self, abort: bool = False, generation: int | None = 0) -> None:
         async def end() -> None:
-            hurried = asyncio.Event()
-            if hurry:
-                asyncio.get_running_loop().call_later(0.05, hurried.set)
-            await Bringing(self.run.path, self.ask_all, lambda: {"generation": generation}).bring(
-                ["beside", "cut-off", "far"], INCIDENTS, PLACES, hurried
+            aborted = asyncio.Event()
+            if abort:
+                asyncio.get_running_loop().call_later(0.05, aborted.set)
+            await LogCollector(self.run.path, self.ask_all, lambda: {"generation": generation}).collect(
+                ["beside", "cut-off", "far"], INCIDENTS, PLACES, aborted
             )
 
         asyncio.run(end())
@@ -60,9 +60,9 @@ class Nodes:
 def test_files_are_collected_despite_an_unresponsive_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_collection, "MOST_S", 0.5)
+    monkeypatch.setattr(log_collection, "TIMEOUT_S", 0.5)
     nodes = Nodes(tmp_path)
-    nodes.bring()
+    nodes.collect()
     assert [entry[1:] for entry in nodes.asked if entry[0] == "far"] == [
         ("evidence-files", 4),  # the incident that most likely ended the job
         ("last-lines", None),
@@ -79,21 +79,21 @@ def test_files_are_collected_despite_an_unresponsive_node(
 
 def test_nothing_is_collected_if_the_job_never_started(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
-    nodes.bring(generation=None)
+    nodes.collect(generation=None)
     assert not nodes.asked
 
 
 def test_hard_stop_interrupts_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_collection, "MOST_S", 600.0)
+    monkeypatch.setattr(log_collection, "TIMEOUT_S", 600.0)
     started_s = time.monotonic()
-    Nodes(tmp_path).bring(hurry=True)
+    Nodes(tmp_path).collect(abort=True)
     assert time.monotonic() - started_s < 60
 
 
 def test_files_over_the_size_limit_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_collection, "MOST_S", 0.5)
-    monkeypatch.setattr(log_collection, "MOST_BYTES", len("evidence-files 4") + 4)
+    monkeypatch.setattr(log_collection, "TIMEOUT_S", 0.5)
+    monkeypatch.setattr(log_collection, "MAX_BYTES", len("evidence-files 4") + 4)
     nodes = Nodes(tmp_path)
-    nodes.bring()
+    nodes.collect()
     kept = [path.name for path in tmp_path.rglob("far.*")]
     assert kept == ["far.tar.gz"] and nodes.run.evidence_of(4, "far").exists()

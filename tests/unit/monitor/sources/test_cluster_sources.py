@@ -31,23 +31,23 @@ PLACE = Place("n0", 2)
 
 def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, Act]]:
     """Return the default policy's actions for a node with one rank on each of two slots."""
-    book, found = PolicyBook(Policy()), []
+    engine, found = PolicyBook(Policy()), []
     for index, signals in enumerate(polls):
-        for one in signals:
-            ranks = (0, 1) if one.slot is None else (one.slot,)
-            decision = book.judge(one, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * every_s)
+        for item in signals:
+            ranks = (0, 1) if item.slot is None else (item.slot,)
+            decision = engine.judge(item, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * every_s)
             if decision is not None:
-                book.settle(decision, index * every_s)
+                engine.settle(decision, index * every_s)
                 found.append((decision.rule.name, decision.action))
     return found
 
 
-def loud(signals: list[SignalSeen]) -> set[tuple[str, str]]:
-    return {(one.device, one.kind) for one in signals if one.severity != "info"}
+def warnings(signals: list[SignalSeen]) -> set[tuple[str, str]]:
+    return {(item.device, item.kind) for item in signals if item.severity != "info"}
 
 
 @contextmanager
-def served(text: dict[str, str], tls: TlsFiles | None = None, *, token: str = "") -> Iterator[str]:
+def http_server(text: dict[str, str], tls: TlsFiles | None = None, *, token: str = "") -> Iterator[str]:
     """Run an HTTP server that answers GET with `text[path]`, and requires `token` if one is set."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -78,7 +78,7 @@ def served(text: dict[str, str], tls: TlsFiles | None = None, *, token: str = ""
 
 # ---- Prometheus -----------------------------------------------------------------------------------------
 
-OF_GPU = (
+GPU_LABELS = (
     '{{gpu="{gpu}",UUID="GPU-{gpu}",device="nvidia{gpu}",modelName="NVIDIA H100 80GB HBM3",Hostname="x"}}'
 )
 
@@ -90,35 +90,46 @@ def exported(gpu: int, **values: float) -> str:
         kind = "counter" if name.endswith(("TOTAL", "COUNTER")) else "gauge"
         metric = f"DCGM_FI_DEV_{name}"
         lines.append(
-            f"# HELP {metric} words\n# TYPE {metric} {kind}\n{metric}{OF_GPU.format(gpu=gpu)} {value}\n"
+            f"# HELP {metric} words\n# TYPE {metric} {kind}\n{metric}{GPU_LABELS.format(gpu=gpu)} {value}\n"
         )
     return "".join(lines)
 
 
 def test_dcgm_metrics_trigger_the_same_rules_as_nvml() -> None:
-    well = {
+    healthy = {
         "GPU_TEMP": 60, "SLOWDOWN_TEMP": 87, "MEMORY_TEMP": 70, "MEM_MAX_OP_TEMP": 95, "XID_ERRORS": 31,
         "ROW_REMAP_FAILURE": 0, "CLOCKS_EVENT_REASONS": 4, "PCIE_REPLAY_COUNTER": 3, "ECC_DBE_VOL_TOTAL": 1,
         "NVLINK_RECOVERY_ERROR_COUNT_TOTAL": 2, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 5, "SM_CLOCK": 1980,
     }  # fmt: skip
-    calm = {
-        name: value for name, value in well.items() if name != "XID_ERRORS"
+    no_xid = {
+        name: value for name, value in healthy.items() if name != "XID_ERRORS"
     }  # this GPU has never had an Xid
-    hot = well | {"GPU_TEMP": 88, "CLOCKS_EVENT_REASONS": 0x40, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 6}
+    hot = healthy | {"GPU_TEMP": 88, "CLOCKS_EVENT_REASONS": 0x40, "NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": 6}
     text: dict[str, str] = {}
-    with served(text) as address:
-        made = PrometheusSource(PLACE, f"{address}/metrics")
-        made.start()
+    with http_server(text) as address:
+        health_source = PrometheusSource(PLACE, f"{address}/metrics")
+        health_source.start()
         polls = []
-        for one, two in ((well, calm), (hot, calm), (hot, calm | {"XID_ERRORS": 94}), (hot, well)):
-            text["/metrics"] = exported(0, **one) + exported(1, **two) + exported(2, **hot)
-            polls.append(list(made.poll(0.0)))
-    assert loud(polls[0]) == set()  # earlier Xids and error counts are ignored
-    assert loud(polls[1]) == {("gpu0", "temperature"), ("gpu0", "clocks_thermal"), ("gpu0", "nvlink_errors")}
-    links = {one.device: one.value for one in polls[1] if one.kind == "nvlink_errors"}
+        for item, two in (
+            (healthy, no_xid),
+            (hot, no_xid),
+            (hot, no_xid | {"XID_ERRORS": 94}),
+            (hot, healthy),
+        ):
+            text["/metrics"] = exported(0, **item) + exported(1, **two) + exported(2, **hot)
+            polls.append(list(health_source.poll(0.0)))
+    assert warnings(polls[0]) == set()  # earlier Xids and error counts are ignored
+    assert warnings(polls[1]) == {
+        ("gpu0", "temperature"),
+        ("gpu0", "clocks_thermal"),
+        ("gpu0", "nvlink_errors"),
+    }
+    links = {item.device: item.value for item in polls[1] if item.kind == "nvlink_errors"}
     assert links == {"gpu0": 8.0, "gpu1": 7.0, "gpu2": 8.0}
-    assert [(one.code, one.slot) for one in polls[2] if one.kind == "xid"] == [(94, 1)]
-    assert {one.slot for one in polls[3] if one.device == "gpu2"} == {None}  # hot, but not used by this job
+    assert [(item.code, item.slot) for item in polls[2] if item.kind == "xid"] == [(94, 1)]
+    assert {item.slot for item in polls[3] if item.device == "gpu2"} == {
+        None
+    }  # hot, but not used by this job
     assert sorted(set(actions(polls[1:]))) == [
         ("clocks-heat", Act.MIGRATE),
         ("others", Act.ALERT),
@@ -130,10 +141,10 @@ def test_dcgm_metrics_trigger_the_same_rules_as_nvml() -> None:
 
 def test_custom_metrics_become_signals_of_the_configured_kind(tmp_path: Path) -> None:
     file = tmp_path / "node.prom"
-    made = PrometheusSource(
+    health_source = PrometheusSource(
         PLACE, str(file), {"node_edac_uncorrectable_errors_total": "edac", "fan_rpm": "fan"}
     )
-    made.start()
+    health_source.start()
     polls = []
     for errors in (1, 2):
         file.write_text(
@@ -141,12 +152,12 @@ def test_custom_metrics_become_signals_of_the_configured_kind(tmp_path: Path) ->
             f'node_edac_uncorrectable_errors_total{{controller="0"}} {errors}\n'
             "# TYPE fan_rpm gauge\nfan_rpm 900\nfan_rpm_max NaN\nnode_load1 3\n"
         )
-        polls.append([(s.kind, s.device, s.value, s.severity) for s in made.poll(0.0)])
+        polls.append([(s.kind, s.device, s.value, s.severity) for s in health_source.poll(0.0)])
     assert polls[0] == [("fan", "", 900.0, "info"), ("edac", "controller=0", 1.0, "info")]
     assert polls[1] == [("fan", "", 900.0, "info"), ("edac", "controller=0", 2.0, "warn")]
     file.write_text("<html>")
     with pytest.raises(ValueError):
-        list(made.poll(0.0))
+        list(health_source.poll(0.0))
 
 
 # ---- InfiniBand -----------------------------------------------------------------------------------------
@@ -159,25 +170,25 @@ def test_flapping_port_warns_but_unused_port_does_not(tmp_path: Path) -> None:
         for name, value in counters.items():
             (tmp_path / port / "counters" / name).write_text(f"{value}\n")
 
-    made = InfinibandSource(PLACE, tmp_path)
+    health_source = InfinibandSource(PLACE, tmp_path)
     with pytest.raises(NotHereError, match="an InfiniBand or RoCE adapter"):
-        made.start()
+        health_source.start()
     write("mlx5_0/ports/1", "4: ACTIVE", link_downed=3, symbol_error=100, link_error_recovery=0)
     write("mlx5_1/ports/1", "1: DOWN", link_downed=0)
-    made.start()
-    polls = [list(made.poll(0.0))]
+    health_source.start()
+    polls = [list(health_source.poll(0.0))]
     write("mlx5_0/ports/1", "1: DOWN", link_downed=4, symbol_error=109)
-    polls.append(list(made.poll(10.0)))
+    polls.append(list(health_source.poll(10.0)))
     write("mlx5_0/ports/1", "4: ACTIVE", symbol_error=119)
-    polls.append(list(made.poll(20.0)))
-    assert [loud(poll) for poll in polls] == [
+    polls.append(list(health_source.poll(20.0)))
+    assert [warnings(poll) for poll in polls] == [
         set(),
         {("mlx5_0/1", "link_downed"), ("mlx5_0/1", "port_state")},
         {("mlx5_0/1", "symbol_error")},
     ]
     assert actions(polls) == []  # a single flap triggers no action
     write("mlx5_0/ports/1", "1: DOWN", link_downed=5)
-    polls += [list(made.poll(30.0)) for _ in range(4)]
+    polls += [list(health_source.poll(30.0)) for _ in range(4)]
     assert actions(polls) == [("link-flaps", Act.DRAIN)]
 
 
@@ -195,7 +206,7 @@ def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> None:
-    made = SlurmSource(PLACE, "n17")
+    health_source = SlurmSource(PLACE, "n17")
     polls = []
     for state in ("ALLOCATED", "MIXED+DRAIN", "DOWN*+NOT_RESPONDING", "IDLE+FAIL", "IDLE+PLANNED"):
         reason = (
@@ -206,9 +217,9 @@ def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> N
         scontrol.write_text(
             f'#!/bin/sh\n[ "$4" = n17 ] || exit 1\necho "NodeName=n17 CPUTot=2 State={state} Weight=1{reason}"\n'
         )
-        made.start()
-        polls.append(list(made.poll(0.0)))
-    assert [(one.severity, one.detail) for [one] in polls] == [
+        health_source.start()
+        polls.append(list(health_source.poll(0.0)))
+    assert [(item.severity, item.detail) for [item] in polls] == [
         ("info", "ALLOCATED"),
         ("warn", "MIXED+DRAIN: fan 2 failed"),
         ("warn", "DOWN*+NOT_RESPONDING: fan 2 failed"),
@@ -221,12 +232,12 @@ def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> N
 def test_scontrol_times_out_and_unknown_node_disables_the_source(
     scontrol: Path,
 ) -> None:
-    made = SlurmSource(PLACE, "n17", timeout_s=0.05)
+    health_source = SlurmSource(PLACE, "n17", timeout_s=0.05)
     scontrol.write_text("#!/bin/sh\nexec sleep 60\n")
     began_s = time.monotonic()
-    made.start()  # a timeout at startup is not fatal
+    health_source.start()  # a timeout at startup is not fatal
     with pytest.raises(TimeoutError, match="did not answer within"):
-        list(made.poll(0.0))
+        list(health_source.poll(0.0))
     assert time.monotonic() - began_s < 5
     scontrol.write_text("#!/bin/sh\necho 'Node n17 not found' >&2\nexit 1\n")
     with pytest.raises(NotHereError, match=r"a Slurm cluster that includes n17 .Node n17 not found"):
@@ -243,20 +254,20 @@ def node_object(*taints: str, **conditions: str) -> str:
 
 
 def test_cordon_drains_the_node_but_permanent_taints_do_not() -> None:
-    usual, cordon = "nvidia.com/gpu:NoSchedule", "node.kubernetes.io/unschedulable:NoSchedule"
+    permanent, cordon = "nvidia.com/gpu:NoSchedule", "node.kubernetes.io/unschedulable:NoSchedule"
     pressure = "node.kubernetes.io/memory-pressure:NoSchedule"
-    text = {"/node": node_object(usual, Ready="True", MemoryPressure="False")}
-    with served(text) as address:
-        made = KubernetesSource(PLACE, f"{address}/node")
-        made.start()
-        polls = [list(made.poll(0.0))]
-        text["/node"] = node_object(usual, pressure, Ready="True", MemoryPressure="True")
-        polls.append(list(made.poll(0.0)))
-        text["/node"] = node_object(usual, cordon, Ready="Unknown", MemoryPressure="False")
-        polls.append(list(made.poll(0.0)))
-    assert loud(polls[0]) == set()
-    assert loud(polls[1]) == {("MemoryPressure", "condition")}
-    assert loud(polls[2]) == {(cordon, "taint"), ("Ready", "condition")}
+    text = {"/node": node_object(permanent, Ready="True", MemoryPressure="False")}
+    with http_server(text) as address:
+        health_source = KubernetesSource(PLACE, f"{address}/node")
+        health_source.start()
+        polls = [list(health_source.poll(0.0))]
+        text["/node"] = node_object(permanent, pressure, Ready="True", MemoryPressure="True")
+        polls.append(list(health_source.poll(0.0)))
+        text["/node"] = node_object(permanent, cordon, Ready="Unknown", MemoryPressure="False")
+        polls.append(list(health_source.poll(0.0)))
+    assert warnings(polls[0]) == set()
+    assert warnings(polls[1]) == {("MemoryPressure", "condition")}
+    assert warnings(polls[2]) == {(cordon, "taint"), ("Ready", "condition")}
     assert actions(polls[:2]) == [("others", Act.ALERT)]
     assert ("kubernetes-node", Act.DRAIN) in actions(polls)
 
@@ -272,26 +283,26 @@ def test_node_is_read_with_the_pods_service_account(tmp_path: Path, monkeypatch:
     with pytest.raises(NotHereError, match="a Kubernetes pod"):
         KubernetesSource(PLACE, account=account).start()
     text = {"/api/v1/nodes/n17": node_object(Ready="True")}
-    with served(text, authority.issue("api"), token="a-token") as address:
+    with http_server(text, authority.issue("api"), token="a-token") as address:
         monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
         monkeypatch.setenv("KUBERNETES_SERVICE_PORT", address.rpartition(":")[2])
         with pytest.raises(NotHereError, match="NODE_NAME"):
             KubernetesSource(PLACE, account=account).start()
         monkeypatch.setenv("NODE_NAME", "n17")
-        made = KubernetesSource(PLACE, account=account)
-        made.start()
-        assert [(one.device, one.severity) for one in made.poll(0.0)] == [("Ready", "info")]
+        health_source = KubernetesSource(PLACE, account=account)
+        health_source.start()
+        assert [(item.device, item.severity) for item in health_source.poll(0.0)] == [("Ready", "info")]
         (account / "token").write_text("another")  # not authorized to read nodes
         with pytest.raises(NotHereError, match=r"permission to read the node n17 .*403"):
             KubernetesSource(PLACE, account=account).start()
 
 
 @pytest.mark.parametrize("health_source", [PrometheusSource(PLACE, ""), KubernetesSource(PLACE, "/none")])
-def test_unconfigured_source_is_unavailable_and_missing_file_fails_the_poll(made: Source) -> None:
-    if isinstance(made, PrometheusSource):
+def test_unconfigured_source_is_unavailable_and_missing_file_fails_the_poll(health_source: Source) -> None:
+    if isinstance(health_source, PrometheusSource):
         with pytest.raises(NotHereError, match="url or file"):
-            made.start()
+            health_source.start()
     else:
-        made.start()
+        health_source.start()
         with pytest.raises(OSError):
-            list(made.poll(0.0))
+            list(health_source.poll(0.0))

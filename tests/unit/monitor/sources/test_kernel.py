@@ -22,9 +22,9 @@ def source(tmp_path: Path) -> tuple[KernelSource, Path]:
     for bus in ("0000:3b:00.0", "0000:18:00.0"):
         (gpus / bus).mkdir(parents=True)
     log.write_text("an old line\n" + XID + "\n")
-    made = KernelSource(Place("n1", slots=2), log, gpus=gpus)
-    made.start()
-    return made, log
+    health_source = KernelSource(Place("n1", slots=2), log, gpus=gpus)
+    health_source.start()
+    return health_source, log
 
 
 def add(log: Path, text: str) -> None:
@@ -33,38 +33,38 @@ def add(log: Path, text: str) -> None:
 
 
 def test_new_xid_is_reported_once_with_its_gpu(tmp_path: Path) -> None:
-    made, log = source(tmp_path)
-    assert list(made.poll(0.0)) == []
+    health_source, log = source(tmp_path)
+    assert list(health_source.poll(0.0)) == []
     add(log, "usb 1-1: new device\n" + XID + "\nNVRM: loading driver\nNVRM: Xid (PCI:bad): 79\n")
-    (found,) = made.poll(1.0)
+    (found,) = health_source.poll(1.0)
     assert (found.kind, found.code, found.slot, found.device, found.severity) == (
         "xid", 79, 1, "gpu1", "critical",
     )  # fmt: skip
     assert "fallen off the bus" in found.detail
-    assert list(made.poll(2.0)) == []
-    made.close()
+    assert list(health_source.poll(2.0)) == []
+    health_source.close()
 
 
 def test_partial_line_is_held_until_complete(tmp_path: Path) -> None:
-    made, log = source(tmp_path)
+    health_source, log = source(tmp_path)
     add(log, XID[:70])
-    assert list(made.poll(0.0)) == []
+    assert list(health_source.poll(0.0)) == []
     add(log, XID[70:] + "\n")
-    assert [s.code for s in made.poll(1.0)] == [79]
-    made.close()
+    assert [s.code for s in health_source.poll(1.0)] == [79]
+    health_source.close()
 
 
 def test_rotation_neither_loses_nor_repeats_lines(tmp_path: Path) -> None:
-    made, log = source(tmp_path)
+    health_source, log = source(tmp_path)
     add(log, XID.replace(": 79,", ": 13,") + "\n")
     log.rename(tmp_path / "kern.log.1")  # rotated before the line was read
-    assert [(s.code, s.severity) for s in made.poll(0.0)] == [(13, "warn")]
-    assert list(made.poll(1.0)) == []  # for a while there is no file
+    assert [(s.code, s.severity) for s in health_source.poll(0.0)] == [(13, "warn")]
+    assert list(health_source.poll(1.0)) == []  # for a while there is no file
     log.write_text(XID.replace(": 79,", ": 94,") + "\n")
-    assert [s.code for s in made.poll(2.0)] == [94]
+    assert [s.code for s in health_source.poll(2.0)] == [94]
     log.write_text(XID.replace(": 79,", ": 9,") + "\n")  # copy-and-truncate: shorter than what was read
-    assert [s.code for s in made.poll(3.0)] == [9]
-    made.close()
+    assert [s.code for s in health_source.poll(3.0)] == [9]
+    health_source.close()
 
 
 def test_binary_and_overlong_lines_are_tolerated(tmp_path: Path) -> None:
@@ -80,10 +80,10 @@ def test_binary_and_overlong_lines_are_tolerated(tmp_path: Path) -> None:
 
 
 def test_unreadable_log_makes_the_source_unavailable(tmp_path: Path) -> None:
-    made = KernelSource(Place("n1"), tmp_path / "none")
+    health_source = KernelSource(Place("n1"), tmp_path / "none")
     with pytest.raises(NotHereError, match=r"permission to read .*none"):
-        made.start()
-    made.close()
+        health_source.start()
+    health_source.close()
 
 
 def decided(signal: SignalSeen) -> Decision | None:
@@ -93,26 +93,24 @@ def decided(signal: SignalSeen) -> Decision | None:
 
 
 def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -> None:
-    made, log = source(tmp_path)
-    made._place = Place("n1", 2, ("0",))  # GPU 1 is not the job's
+    health_source, log = source(tmp_path)
+    health_source._place = Place("n1", 2, ("0",))  # GPU 1 is not the job's
     add(log, XID + "\n" + XID.replace("3b:00", "18:00") + "\n" + XID.replace("3b:00", "99:00") + "\n")
-    strangers, ours, unknown = made.poll(0.0)
-    assert (strangers.device, strangers.slot, strangers.severity) == ("gpu1", None, "info")
-    assert decided(strangers) is None
-    rebuilt, told = decided(ours), decided(unknown)
-    assert rebuilt is not None and told is not None
-    assert (rebuilt.did, rebuilt.ranks) == (
-        Act.REBUILD,
-        (0, 1),
-    ) and ours.slot == 0  # Xid 79 affects the whole node
-    assert (told.did, told.ranks) == (Act.ALERT, ()) and "nobody can tell which slot" in told.refused
-    made.close()
+    foreign, ours, unknown = health_source.poll(0.0)
+    assert (foreign.device, foreign.slot, foreign.severity) == ("gpu1", None, "info")
+    assert decided(foreign) is None
+    rebuilt, alerted = decided(ours), decided(unknown)
+    assert rebuilt is not None and alerted is not None
+    # Xid 79 affects the whole node.
+    assert (rebuilt.did, rebuilt.ranks) == (Act.REBUILD, (0, 1)) and ours.slot == 0
+    assert (alerted.did, alerted.ranks) == (Act.ALERT, ()) and "nobody can tell which slot" in alerted.refused
+    health_source.close()
 
 
 def test_kernel_ring_buffer_is_read(tmp_path: Path) -> None:
-    made = KernelSource(Place("n1"))
+    health_source = KernelSource(Place("n1"))
     try:
-        made.start()
+        health_source.start()
         descriptor = os.open(KMSG, os.O_WRONLY)
     except (NotHereError, OSError) as error:
         pytest.skip(f"no access to the kernel log: {error}")
@@ -120,16 +118,16 @@ def test_kernel_ring_buffer_is_read(tmp_path: Path) -> None:
         mark = f"a test of keepstep, {os.getpid()}"
         ring.write(b"nothing of interest\n")
         ring.write(f"NVRM: Xid (PCI:0000:99:00): 13, {mark}\n".encode())
-    found = [signal for signal in made.poll(0.0) if mark in signal.detail]
+    found = [signal for signal in health_source.poll(0.0) if mark in signal.detail]
     assert [(signal.kind, signal.code) for signal in found] == [("xid", 13)]
-    assert not [signal for signal in made.poll(1.0) if mark in signal.detail]
-    made.close()
+    assert not [signal for signal in health_source.poll(1.0) if mark in signal.detail]
+    health_source.close()
 
 
 def test_machine_check_and_xid_of_an_unknown_gpu_are_reported(tmp_path: Path) -> None:
-    made, log = source(tmp_path)
+    health_source, log = source(tmp_path)
     add(log, "mce: [Hardware Error]: Machine check events logged\nNVRM: Xid (PCI:00000000:99:00): 154, x\n")
-    check, xid = made.poll(0.0)
+    check, xid = health_source.poll(0.0)
     assert check.kind == "machine_check" and check.slot is None
     assert (xid.code, xid.slot, xid.device, xid.whose) == (154, None, "00000000:99:00", UNKNOWN)
-    made.close()
+    health_source.close()

@@ -72,7 +72,7 @@ class Machine:
         self.process.stdin.flush()
         line = self.process.stdout.readline()
         assert line, self.process.stderr and self.process.stderr.read()
-        return [SignalSeen(**one) for one in json.loads(line)]
+        return [SignalSeen(**item) for item in json.loads(line)]
 
 
 def gpu(number: int, **state: int) -> dict[str, int]:
@@ -105,20 +105,20 @@ def machine(tmp_path: Path, library: Path) -> Iterator[Machine]:
         found.process.kill()
 
 
-def shown(signals: list[SignalSeen], device: str) -> dict[str, tuple[Any, ...]]:
-    return {one.kind: (one.severity, one.value, one.limit) for one in signals if one.device == device}
+def readings_of(signals: list[SignalSeen], device: str) -> dict[str, tuple[Any, ...]]:
+    return {item.kind: (item.severity, item.value, item.limit) for item in signals if item.device == device}
 
 
 def actions(readings: list[list[SignalSeen]]) -> list[tuple[str, Act]]:
     """Return the default policy's actions for a node with one rank on each of two slots."""
-    book = PolicyBook(Policy())
+    engine = PolicyBook(Policy())
     found = []
     for index, signals in enumerate(readings):
-        for one in signals:
-            ranks = () if one.slot is None else (one.slot,)
-            decision = book.judge(one, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * READ_S)
+        for item in signals:
+            ranks = () if item.slot is None else (item.slot,)
+            decision = engine.judge(item, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * READ_S)
             if decision is not None:
-                book.settle(decision, index * READ_S)
+                engine.settle(decision, index * READ_S)
                 found.append((decision.rule.name, decision.action))
     return found
 
@@ -144,21 +144,21 @@ WELL = {
 def test_healthy_gpu_reports_only_info(machine: Machine) -> None:
     for _ in range(2):
         signals = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
-    assert {one.severity for one in signals} == {"info"}
-    assert {one.kind for one in signals} == set(NvmlSource.kinds) - {"xid", "vanished"}
-    assert {(one.device, one.slot) for one in signals} == {
+    assert {item.severity for item in signals} == {"info"}
+    assert {item.kind for item in signals} == set(NvmlSource.kinds) - {"xid", "vanished"}
+    assert {(item.device, item.slot) for item in signals} == {
         *(("gpu0", 0), ("gpu0/memory", 0), ("gpu1", 1), ("gpu1/memory", 1))
     }
-    assert shown(signals, "gpu1")["temperature"] == ("info", 60.0, 87.0)
-    assert shown(signals, "gpu1/memory")["temperature"] == ("info", 70.0, 95.0)
-    assert shown(signals, "gpu1")["memory_used"] == ("info", 0.93, None)
-    assert shown(signals, "gpu1")["nvlink_errors"] == ("info", 6.0, None)  # summed over two links
+    assert readings_of(signals, "gpu1")["temperature"] == ("info", 60.0, 87.0)
+    assert readings_of(signals, "gpu1/memory")["temperature"] == ("info", 70.0, 95.0)
+    assert readings_of(signals, "gpu1")["memory_used"] == ("info", 0.93, None)
+    assert readings_of(signals, "gpu1")["nvlink_errors"] == ("info", 6.0, None)  # summed over two links
     assert actions([signals] * 8) == []
 
 
 def test_unsupported_readings_are_skipped(machine: Machine) -> None:
     signals = machine.read(gpus=1, **gpu(0, temperature=50))
-    assert {one.kind: one.limit for one in signals} == {"temperature": None}
+    assert {item.kind: item.limit for item in signals} == {"temperature": None}
 
 
 def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
@@ -167,12 +167,12 @@ def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
     hot = WELL | {"temperature": 88}
     far = {"temperature": 88, "margin": 10}  # reports only a margin, no limit
     readings = [machine.read(gpus=2, **gpu(0, **hot), **gpu(1, **far)) for _ in range(4)]
-    assert shown(readings[0], "gpu0")["temperature"] == ("warn", 88.0, 87.0)
-    assert shown(readings[0], "gpu1")["temperature"] == ("info", 88.0, 98.0)
+    assert readings_of(readings[0], "gpu0")["temperature"] == ("warn", 88.0, 87.0)
+    assert readings_of(readings[0], "gpu1")["temperature"] == ("info", 88.0, 98.0)
     assert actions(readings[:2]) == []
     assert actions(readings) == [("temperature", Act.MIGRATE)]
     near = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, temperature=88, margin=0))
-    assert shown(near, "gpu1")["temperature"] == ("warn", 88.0, 88.0)
+    assert readings_of(near, "gpu1")["temperature"] == ("warn", 88.0, 88.0)
 
 
 @pytest.mark.parametrize(
@@ -185,9 +185,11 @@ def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
         ({"clocks": 0x20}, "clocks_thermal", "clocks-heat"),
     ],
 )
-def test_unhealthy_gpu_migrates_its_rank(machine: Machine, state: dict[str, int], kind: str, rule: str) -> None:
+def test_unhealthy_gpu_migrates_its_rank(
+    machine: Machine, state: dict[str, int], kind: str, rule: str
+) -> None:
     readings = [machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **(WELL | state))) for _ in range(4)]
-    assert shown(readings[-1], "gpu1")[kind][1] == 1.0
+    assert readings_of(readings[-1], "gpu1")[kind][1] == 1.0
     assert actions(readings) == [(rule, Act.MIGRATE)]
 
 
@@ -201,27 +203,27 @@ def test_unhealthy_gpu_migrates_its_rank(machine: Machine, state: dict[str, int]
         ("replays", "pcie_replays", 100),
     ],
 )
-def test_counter_warns_when_it_increases(machine: Machine, name: str, kind: str, much: int) -> None:
+def test_counter_warns_when_it_increases(machine: Machine, name: str, kind: str, increase: int) -> None:
     before = machine.read(gpus=1, **gpu(0, **WELL))
-    risen = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
-    still = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + much})))
-    assert [shown(one, "gpu0")[kind][0] for one in (before, risen, still)] == ["info", "warn", "info"]
+    risen = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + increase})))
+    still = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + increase})))
+    assert [readings_of(item, "gpu0")[kind][0] for item in (before, risen, still)] == ["info", "warn", "info"]
     assert actions([before, risen, still]) == [("others", Act.ALERT)]
 
 
 def test_driver_events_are_reported_as_xids(machine: Machine) -> None:
-    well = {"gpus": 2, **gpu(0, **WELL), **gpu(1, **WELL)}
-    machine.read(**well)
+    healthy = {"gpus": 2, **gpu(0, **WELL), **gpu(1, **WELL)}
+    machine.read(**healthy)
     events = {**event(0, 1, 0x8, 79), **event(1, 0, 0x2, 0), **event(2, 0, 0x8, 13)}
-    first = [one for one in machine.read(**well, **events) if one.kind == "xid"]
-    assert [(one.code, one.slot, one.severity) for one in first] == [
+    first = [item for item in machine.read(**healthy, **events) if item.kind == "xid"]
+    assert [(item.code, item.slot, item.severity) for item in first] == [
         *((79, 1, "critical"), (48, 0, "critical"), (13, 0, "warn"))
     ]
     drain = {**events, **event(3, 0, 0x8000, 4), **gpu(0, field230=4)}
-    second = [one for one in machine.read(**well, **drain) if one.kind == "xid"]
+    second = [item for item in machine.read(**healthy, **drain) if item.kind == "xid"]
     nothing = {**drain, **event(4, 0, 0x8, 154), **gpu(0, field230=0)}
-    third = [one for one in machine.read(**well, **nothing) if one.kind == "xid"]
-    assert [one.detail for one in (*second, *third)] == [
+    third = [item for item in machine.read(**healthy, **nothing) if item.kind == "xid"]
+    assert [item.detail for item in (*second, *third)] == [
         "GPU recovery action changed to 0x4 (Drain and Reset)",
         "GPU recovery action changed to 0x0 (None)",
     ]
@@ -237,17 +239,17 @@ def test_driver_events_are_reported_as_xids(machine: Machine) -> None:
 def test_lost_gpu_is_reported_as_vanished_and_others_are_still_read(machine: Machine) -> None:
     machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
     signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL))
-    assert shown(signals, "gpu0") == {"vanished": ("critical", None, None)}
-    assert shown(signals, "gpu1")["temperature"][0] == "info"
+    assert readings_of(signals, "gpu0") == {"vanished": ("critical", None, None)}
+    assert readings_of(signals, "gpu1")["temperature"][0] == "info"
     assert actions([signals]) == [("device-vanished", Act.REBUILD)]
 
 
 def test_lost_gpu_does_not_block_events_from_others(machine: Machine) -> None:
     machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
     signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(0, 1, 0x8, 94))
-    assert [(one.code, one.slot) for one in signals if one.kind == "xid"] == [(94, 1)]
+    assert [(item.code, item.slot) for item in signals if item.kind == "xid"] == [(94, 1)]
     signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(1, 1, 0x8, 95))
-    assert [(one.code, one.slot) for one in signals if one.kind == "xid"] == [(95, 1)]
+    assert [(item.code, item.slot) for item in signals if item.kind == "xid"] == [(95, 1)]
 
 
 @pytest.mark.parametrize(
@@ -265,13 +267,13 @@ def test_signals_are_attributed_only_to_the_slot_that_uses_the_gpu(
 ) -> None:
     machine = Machine(tmp_path, library, **settings)
     try:
-        ill = WELL | {"temperature": 99, "rows_failed": 1, "uuid": 71}
-        state = {"gpus": 2, **gpu(0, **WELL, uuid=70), **gpu(1, **ill), **event(0, 1, 0x8, 79)}
+        unhealthy = WELL | {"temperature": 99, "rows_failed": 1, "uuid": 71}
+        state = {"gpus": 2, **gpu(0, **WELL, uuid=70), **gpu(1, **unhealthy), **event(0, 1, 0x8, 79)}
         readings = [machine.read(**state) for _ in range(4)]
     finally:
         with machine.process:
             machine.process.kill()
-    about = {(one.slot, one.severity) for one in readings[-1] if one.device == "gpu1"}
+    about = {(item.slot, item.severity) for item in readings[-1] if item.device == "gpu1"}
     if slot is None:
         assert about == {(None, "info")} and actions(readings) == []
     else:
@@ -295,13 +297,16 @@ def test_cards_come_from_the_driver_with_address_and_order(tmp_path: Path, libra
 
 @pytest.mark.parametrize(
     ("gpus", "has_driver", "expected"),
-    [(0, True, "requires an NVIDIA GPU"), (1, False, "requires the NVIDIA driver (NVML Shared Library Not Found)")],
+    [
+        (0, True, "requires an NVIDIA GPU"),
+        (1, False, "requires the NVIDIA driver (NVML Shared Library Not Found)"),
+    ],
 )
 def test_missing_driver_or_gpu_is_reported_in_one_line(
-    tmp_path: Path, library: Path, gpus: int, there: bool, says: str
+    tmp_path: Path, library: Path, gpus: int, has_driver: bool, expected: str
 ) -> None:
-    machine = Machine(tmp_path, library if there else tmp_path)
+    machine = Machine(tmp_path, library if has_driver else tmp_path)
     _, errors = machine.process.communicate(json.dumps({"gpus": gpus}) + "\n", timeout=30)
-    if not there and "Not Found" not in errors:
+    if not has_driver and "Not Found" not in errors:
         pytest.skip("this machine has a driver")
-    assert errors.strip() == says
+    assert errors.strip() == expected
