@@ -175,7 +175,7 @@ class Replicator:
 
     def _missing(self, length: int) -> str:
         held = self.council.held
-        return one_of([item for item in self.council.deputies if held.get(item, -1) < length])
+        return join_with_or([item for item in self.council.deputies if held.get(item, -1) < length])
 
     def supersede(self, url: str) -> None:
         """Make this controller exit because another one now leads the job."""
@@ -252,7 +252,7 @@ class Replicator:
         before = self._inherited if logged is None else logged
         self._logged = followers
         if len(followers) > 1 and followers != logged:
-            self._say(f"if this controller fails, {one_of(followers)} will take over the job", "info")
+            self._say(f"if this controller fails, {join_with_or(followers)} will take over the job", "info")
         elif len(followers) < 2 <= len(before):
             self._say(
                 "failover is no longer available: no other node can take over if this controller fails",
@@ -349,7 +349,7 @@ class Replicator:
             return reader.entries(after)[: MAX_BATCH_ENTRIES + 1]
 
 
-def one_of(names: Sequence[str]) -> str:
+def join_with_or(names: Sequence[str]) -> str:
     """Format names as "a, b or c"."""
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 

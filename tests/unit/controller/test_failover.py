@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep.controller import failover as module
-from keepstep.controller.failover import Replicator, Succession, SupersededError, one_of
+from keepstep.controller.failover import Replicator, Succession, SupersededError, join_with_or
 from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy
 from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
@@ -233,5 +233,5 @@ def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
     assert "here" not in job.deputies._nodes
 
 
-def test_one_of_joins_names_with_or() -> None:
-    assert [one_of("abc"), one_of("ab"), one_of("a")] == ["a, b or c", "a or b", "a"]
+def test_join_with_or_formats_names() -> None:
+    assert [join_with_or("abc"), join_with_or("ab"), join_with_or("a")] == ["a, b or c", "a or b", "a"]
