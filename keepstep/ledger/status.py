@@ -1,6 +1,7 @@
-"""The job as people see it: one flat picture from the machine's snapshot, or from the ledger afterwards.
+"""Builds the job status from the state machine's snapshot, or from the ledger of a job that is no longer
+running.
 
-`status`, the live table and `--json` show this; nothing is decided from it.
+It is shown by `keepstep status`, the live table and `--json`, and is never used for decisions.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from keepstep.ledger.store import Entry
 
 
 def live_status(
-    snapshot: Mapping[str, Any], book: IncidentBook, *, mode: str, started_s: float
+    snapshot: Mapping[str, Any], index: IncidentBook, *, mode: str, started_s: float
 ) -> dict[str, Any]:
-    """The picture of a running job. `started_s`: Unix time."""
+    """Return the status of a running job. `started_s` is a Unix time."""
     over = snapshot["exit_code"] is not None
-    players = [_row(one, one["rank"], "playing", over) for one in snapshot["ranks"]]
-    spares = [_row(one, None, one.get("readiness") or "starting", over) for one in snapshot["spares"]]
+    rank_rows = [_row(item, item["rank"], "playing", over) for item in snapshot["ranks"]]
+    spares = [_row(item, None, item.get("readiness") or "starting", over) for item in snapshot["spares"]]
     waiting = snapshot.get("waiting")
     return {
         "job": snapshot["job"],
@@ -30,12 +31,12 @@ def live_status(
         "ended_s": None,
         "world_size": snapshot["world_size"],
         "generation": snapshot["generation"],
-        # A replacement has no step until it has its state; the job has not gone back to 0.
-        "step": min((one["step"] for one in players if one["step"]), default=0),
+        # Ignore replacements that have no state yet, so that the job's step does not drop to 0.
+        "step": min((item["step"] for item in rank_rows if item["step"]), default=0),
         "published": snapshot["published"],
-        "workers": players + spares,
+        "workers": rank_rows + spares,
         **({"workers_not_shown": hidden} if (hidden := snapshot.get("ranks_not_shown")) else {}),
-        "nodes": _nodes(snapshot.get("nodes") or (), players, spares),
+        "nodes": _nodes(snapshot.get("nodes") or (), rank_rows, spares),
         "spares": _readiness(spares),
         "spares_wanted": snapshot.get("spares_wanted"),
         "slots_free": len(snapshot.get("free_slots") or ()),
@@ -50,24 +51,24 @@ def live_status(
         "protection": snapshot.get("protection"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
-        "incident": book.newest(),
-        "incidents": book.count(),
+        "incident": index.newest(),
+        "incidents": index.count(),
     }
 
 
 def _unix_time_s(machine_s: float | None) -> int | None:
-    """A time of the machine, which counts this process's monotonic clock. Whole seconds: two looks agree."""
+    """Convert this process's monotonic time to Unix time, rounded to seconds so that repeated calls agree."""
     return None if machine_s is None else round(machine_s - time.monotonic() + time.time())
 
 
 def _nodes(
     nodes: Sequence[Mapping[str, Any]],
-    players: Iterable[Mapping[str, Any]],
+    rank_rows: Iterable[Mapping[str, Any]],
     spares: Iterable[Mapping[str, Any]],
 ) -> list[dict[str, Any]]:
-    """Each node with what runs on it; `state` is the core's word on its agent, null where it has none."""
+    """List each node with its ranks and spares. `state` is the state of its agent, or None if unknown."""
     ranks: dict[str, list[int]] = {}
-    for row in players:
+    for row in rank_rows:
         ranks.setdefault(row["node"], []).append(row["rank"])
     waiting = Counter(row["node"] for row in spares)
     return [
@@ -85,7 +86,7 @@ def _nodes(
 
 
 def _readiness(spares: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """How many spares could take over a rank how soon."""
+    """Count the spares by readiness."""
     return {state: sum(row["state"] == state for row in spares) for state in ("hot", "warm", "starting")}
 
 
@@ -107,11 +108,11 @@ def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) ->
 
 
 def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
-    """The same picture of a job whose controller is gone: what the ledger alone can tell.
+    """Return the status of a job whose controller is gone, from the ledger alone.
 
-    `state` is "lost" when no end was written: the controller was killed, or the machine went down.
+    `state` is "lost" if there is no end entry: the controller was killed or its machine went down.
     """
-    book = IncidentBook.from_entries(entries)
+    index = IncidentBook.from_entries(entries)
     job: dict[str, Any] = {}
     generation: dict[str, Any] = {}
     places: dict[int, dict[str, Any]] = {}
@@ -127,7 +128,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         elif entry.kind == "end":
             end = {**body, "ended_s": entry.time_s}
     exit_code = end.get("exit_code")
-    steps = end.get("steps")  # none in ledgers of earlier versions
+    steps = end.get("steps")  # missing in ledgers from earlier versions
     return {
         "job": job.get("job", ""),
         "mode": "observe" if job.get("observe") else "run",
@@ -166,6 +167,6 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         "protection": None,
         "exit_code": exit_code,
         "reason": end.get("reason"),
-        "incident": book.newest(),
-        "incidents": book.count(),
+        "incident": index.newest(),
+        "incidents": index.count(),
     }

@@ -1,7 +1,8 @@
-"""A failure trace played through the shipped controller: which failures are resolved, and how.
+"""Replays a failure trace against the production controller, and reports how each failure was resolved.
 
-The cluster is that of `month`. A job that the core gives up (no spare in time, the script's own bug) is started again
-from its checkpoint, as a person or a scheduler would; what strikes before it runs again counts as lost with it.
+Uses the cluster model of `keepstep.sim.fleet`. If the core ends the job (no spare in time, or a bug in the
+script), the job is restarted from its checkpoint, as an operator or scheduler would do. Failures during that
+downtime count as unresolved.
 """
 
 from __future__ import annotations
@@ -24,26 +25,28 @@ from keepstep.sim.invariants import Violation
 from keepstep.sim.trace import Failure
 
 HOUR_S = 3600.0
-WITHIN_S = 60.0  # after a failure, until its incident has opened
+WITHIN_S = 60.0  # maximum time from a failure to the opening of its incident
 BUG = "bug"
 SAYS = {
-    "rebuilt": "a spare took the rank",
-    "moved": "moved live",
-    "same_map": "connected anew",
+    "rebuilt": "replaced by a spare",
+    "moved": "migrated live",
+    "same_map": "reconnected",
     "after_training": "after the last step",
-    "restarted_in_setup": "started again",
-    "rollback": "no live copy: checkpoint",
+    "restarted_in_setup": "restarted",
+    "rollback": "no live replica: checkpoint",
     "unresolved": "job ended: checkpoint",
     "down": "job was down",
-    "nothing": "no rank touched",
+    "nothing": "no rank affected",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolved:
-    """What became of one failure. `how`: the core's word for it, or "down" or "nothing"; `stalled_s`: of its incident.
+    """The result of one failure.
 
-    `kept`: it counts as resolved, by the rule of the guarantee's report (`core.failures`).
+    `how` is the incident's resolution, or "down" or "nothing". `stalled_s` is the incident's stall time.
+    `kept` means that the guarantee report counts the failure as resolved
+    (`keepstep.core.accounting.classify`).
     """
 
     failure: Failure
@@ -55,9 +58,11 @@ class Resolved:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replayed:
-    """Every failure of the trace, in its order, and what `keepstep guarantee report` counts in the ledgers of its jobs.
+    """The result of each failure in trace order, and the tally that `keepstep guarantee report` would
+    compute.
 
-    They differ: the report counts incidents, in which several failures may share, and knows none that struck no job.
+    The two differ: the report counts incidents, which may cover several failures, and omits failures while no
+    job ran.
     """
 
     failures: Sequence[Resolved]
@@ -66,7 +71,7 @@ class Replayed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rate:
-    """Failures of a trace, and those of them that were resolved."""
+    """The number of failures in a trace, and how many were resolved."""
 
     failures: int
     resolved: int
@@ -77,11 +82,13 @@ class Rate:
 
 
 def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
-    """Of all failures, and of those that are not the script's own bugs. What touched no rank is no failure of the job."""
-    counted = [one for one in found if one.how != "nothing"]
-    supported = [one for one in counted if one.failure.kind != BUG]
+    """Return the rates for all failures and for those that are not script bugs. Failures that hit no rank are
+    ignored.
+    """
+    counted = [item for item in found if item.how != "nothing"]
+    supported = [item for item in counted if item.failure.kind != BUG]
     every, own = (
-        Rate(failures=len(some), resolved=sum(one.kept for one in some)) for some in (counted, supported)
+        Rate(failures=len(some), resolved=sum(item.kept for item in some)) for some in (counted, supported)
     )
     return every, own
 
@@ -89,7 +96,7 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
 def replay(
     month: Month, failures: Sequence[Failure], say: Callable[[str], None] = lambda text: None
 ) -> Replayed:
-    """What becomes of a trace's failures. `month` says how large the job is and how long things take."""
+    """Replay the failures. `month` gives the job's size and timings."""
     found: list[Resolved] = []
     histories: list[JobHistory] = []
     left, now_s = list(failures), 0.0
@@ -99,24 +106,24 @@ def replay(
         job.play()
         found += job.found
         histories.append(read_history(job.ledger, job.ledger[-1][1]))
-        left = left[job.struck :]
+        left = left[job.injected :]
         repairs = sorted(job.repairs)
         now_s = _starts_again_s(month, job.ended_s + month.start_s, repairs)
         while job.ended and left and left[0].time_h * HOUR_S < now_s:
             found.append(Resolved(failure=left.pop(0), how="down", kept=False, stalled_s=0.0, reason=job.why))
     order = {id(failure): place for place, failure in enumerate(failures)}
     counted = [
-        Counted(ledger=place, job=history.job, recorded=one, classified=classify(one))
+        Counted(ledger=place, job=history.job, recorded=item, classified=classify(item))
         for place, history in enumerate(histories)
-        for one in history.failures
+        for item in history.failures
     ]
     return Replayed(
-        failures=sorted(found, key=lambda one: order[id(one.failure)]), guarantee=Tally.of(counted)
+        failures=sorted(found, key=lambda item: order[id(item.failure)]), guarantee=Tally.of(counted)
     )
 
 
 def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, int]]) -> float:
-    """When there are machines for all ranks."""
+    """Return the earliest time from `from_s` on at which there are enough machines for all ranks."""
     slots = month.ranks + month.spares - sum(count for due_s, count in repairs if due_s > from_s)
     for due_s, count in repairs:
         if slots >= month.ranks:
@@ -127,7 +134,7 @@ def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, 
 
 
 class _Job(MonthCluster):
-    """One job of the trace: from its start to the last failure, or to where the core gives it up."""
+    """One job of the replay, from its start until the last failure or until the core ends it."""
 
     def __init__(
         self,
@@ -141,11 +148,11 @@ class _Job(MonthCluster):
         self.found: list[Resolved] = []
         self.ledger: list[Line] = []
         self.repairs = [(due_s, slots) for due_s, slots in repairs if due_s > began_s]
-        self.struck = 0
+        self.injected = 0
         self._trace = failures
-        self._began_s = began_s  # in the trace's time
-        self._offset_s = 0.0  # this job's clock when it had started
-        self._waiting: list[tuple[float, Failure]] = []  # no incident has opened for them yet
+        self._began_s = began_s  # in trace time
+        self._offset_s = 0.0  # this job's clock at the end of setup
+        self._waiting: list[tuple[float, Failure]] = []  # failures without an incident yet
         self._of_incident: dict[int, list[Failure]] = {}
         self._buggy_rank: int | None = None
         self._now: Failure | None = None
@@ -169,60 +176,60 @@ class _Job(MonthCluster):
             slots -= self.month.slots
         while not self._machine.state.setup_over:
             self._next("the job does not start")
-        self._offset_s = self._agenda.now_s
+        self._offset_s = self._event_queue.now_s
         for due_s, count in self.repairs:
-            self._agenda.at(self._offset_s + due_s - self._began_s, partial(self._join, count))
+            self._event_queue.at(self._offset_s + due_s - self._began_s, partial(self._join, count))
         for failure in self._trace:
-            self._agenda.at(
+            self._event_queue.at(
                 self._offset_s + failure.time_h * HOUR_S - self._began_s,
-                partial(self._strike, failure),
+                partial(self._inject_failure, failure),
             )
         while not self.ended and (
-            self.struck < len(self._trace) or self._machine.state.incident or self._fresh()
+            self.injected < len(self._trace) or self._machine.state.incident or self._fresh()
         ):
-            self._next("training does not go on")
-        for failures in self._of_incident.values():  # the job ended with them
-            self._tell(failures, "unresolved", self.why)
-        self._tell(
+            self._next("training did not resume")
+        for failures in self._of_incident.values():  # still open when the job ended
+            self._record(failures, "unresolved", self.why)
+        self._record(
             [failure for _, failure in self._waiting], "unresolved" if self.ended else "nothing", self.why
         )
 
     def _fresh(self) -> bool:
-        """Whether a failure may still open its incident."""
-        return bool(self._waiting) and self._agenda.now_s < self._waiting[-1][0] + SETTLE_S
+        """Return whether a recent failure may still open an incident."""
+        return bool(self._waiting) and self._event_queue.now_s < self._waiting[-1][0] + SETTLE_S
 
     def _next(self, otherwise: str) -> None:
-        if not self._agenda.run_next():
+        if not self._event_queue.run_next():
             raise Violation(otherwise)
 
     def _trace_s(self) -> float:
-        return self._began_s + self._agenda.now_s - self._offset_s
+        return self._began_s + self._event_queue.now_s - self._offset_s
 
     # ---- failures ---------------------------------------------------------------------------------
 
-    def _strike(self, failure: Failure) -> None:
+    def _inject_failure(self, failure: Failure) -> None:
         if self.ended:
             return
-        self.struck += 1
-        self._account()
+        self.injected += 1
+        self._advance_steps()
         generation = self._generation
         assert generation is not None
-        past = [one for since_s, one in self._waiting if self._agenda.now_s > since_s + WITHIN_S]
-        self._waiting = [(since_s, one) for since_s, one in self._waiting if one not in past]
-        self._tell(past, "nothing", "")
+        past = [item for since_s, item in self._waiting if self._event_queue.now_s > since_s + WITHIN_S]
+        self._waiting = [(since_s, item) for since_s, item in self._waiting if item not in past]
+        self._record(past, "nothing", "")
         rank = self._rng.randrange(self.month.ranks) if failure.rank is None else failure.rank
         rank %= self.month.ranks
         incident = self._machine.state.incident
-        if incident is not None:  # it widens what is being repaired, and shares its end
+        if incident is not None:  # it joins the open incident and shares its resolution
             self._of_incident.setdefault(incident.number, []).append(failure)
         else:
-            self._waiting.append((self._agenda.now_s, failure))
+            self._waiting.append((self._event_queue.now_s, failure))
         worker = generation.ranks[rank]
-        if worker in self._home:
+        if worker in self._node_of:
             self._now = failure
             if failure.kind == BUG:
                 self._buggy_rank = rank
-            self._befall(
+            self._inject(
                 "process" if failure.kind == BUG else failure.kind, failure.cause, worker, generation
             )
             self._now = None
@@ -231,36 +238,37 @@ class _Job(MonthCluster):
         given_h = self._now.repair_h if self._now is not None else None
         repair_s = self._rng.expovariate(1 / self.month.repair_s) if given_h is None else given_h * HOUR_S
         self.repairs.append((self._trace_s() + repair_s, slots))
-        self._agenda.after(repair_s, lambda: self._join(slots))
+        self._event_queue.after(repair_s, lambda: self._join(slots))
 
     def _announced(self, generation: Generation) -> None:
         super()._announced(generation)
         if self._buggy_rank is not None and not generation.fresh:
-            # Whoever takes the rank comes to the same line of the script.
+            # The replacement hits the same bug in the script.
             worker = generation.ranks[self._buggy_rank]
-            self._agenda.after(self.month.recovery_s / 2, lambda: self._exit(worker, -11))
+            self._event_queue.after(self.month.recovery_s / 2, lambda: self._exit(worker, -11))
 
     def _enter(self, generation: Generation) -> None:
         super()._enter(generation)
         if generation.fresh and generation is self._generation and self._stopped_s is None:
-            # What each rank says after its first updates: the core keeps twins apart, and an incident is over.
+            # Send the reports that follow the first updates, so that the core learns the replica sets and
+            # closes the incident.
             for rank, worker in enumerate(generation.ranks):
                 shard = self._shards[rank]
-                self._hear(
+                self._dispatch(
                     FingerprintTaken(worker=worker, rank=rank, step=self._step, shard=shard, digest="same")
                 )
-            for node, workers in list(self._living.items()):
+            for node, workers in list(self._live_workers.items()):
                 back = [
                     Resumed(worker=worker, generation=generation.number, step=self._step)
                     for worker in workers
                     if worker in self._places(generation)
                 ]
                 if back:
-                    self._hear(joined(node, back))
+                    self._dispatch(joined(node, back))
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
-        """What the members would report; the core then starts the script again, from its own checkpoint."""
-        self._hear(
+        """Report a rollback as the members would. The core then restarts the script from its own checkpoint."""
+        self._dispatch(
             RecoveryPlanned(
                 worker=next(iter(generation.ranks)),
                 generation=generation.number,
@@ -273,29 +281,29 @@ class _Job(MonthCluster):
         )
         return False
 
-    # ---- what the core wrote down -----------------------------------------------------------------
+    # ---- ledger entries ---------------------------------------------------------------------------
 
-    def _carry_out(self, actions: Sequence[Action]) -> None:
+    def _execute(self, actions: Sequence[Action]) -> None:
         for action in actions:
             if isinstance(action, Persist):
-                self.ledger.append((len(self.ledger) + 1, self._agenda.now_s, action.kind, action.body))
+                self.ledger.append((len(self.ledger) + 1, self._event_queue.now_s, action.kind, action.body))
                 if action.kind.startswith("incident"):
-                    self._learn(action.kind, action.body)
-        super()._carry_out(actions)
+                    self._on_incident_entry(action.kind, action.body)
+        super()._execute(actions)
 
-    def _learn(self, kind: str, body: Any) -> None:
+    def _on_incident_entry(self, kind: str, body: Any) -> None:
         number = int(body["number"])
         self._of_incident.setdefault(number, []).extend(failure for _, failure in self._waiting)
         self._waiting.clear()
         if kind == "incident_closed":
-            self._tell(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
+            self._record(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
 
-    def _tell(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
-        """`body`: of the incident that was closed with them; None: there was none, or the job ended first."""
+    def _record(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
+        """Record results. `body` is the closed incident, or None if there was none or the job ended first."""
         found = classify(
             Recorded(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)
         )
         self.found += [
-            Resolved(failure=one, how=how, kept=found.resolved, stalled_s=found.stalled_s, reason=reason)
-            for one in failures
+            Resolved(failure=item, how=how, kept=found.resolved, stalled_s=found.stalled_s, reason=reason)
+            for item in failures
         ]

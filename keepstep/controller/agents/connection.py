@@ -1,7 +1,7 @@
-"""The controller's side of the agents' connections: who may connect, what is queued, what comes in.
+"""The controller's side of an agent connection: authentication, send queue and receive loop.
 
-A link outlives its connection: what is sent while an agent is away waits for it, up to a bound. It does
-not know what the messages decide.
+An `AgentLink` outlives its connection and queues a bounded number of messages while the agent is
+disconnected. This module does not interpret the messages.
 """
 
 from __future__ import annotations
@@ -11,12 +11,10 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any
 
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from keepstep.controller.api import shortcut
 from keepstep.core import events as evt
 from keepstep.core.actions import Announce
 from keepstep.core.events import (
@@ -32,7 +30,6 @@ from keepstep.errors import WireError
 from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
-from keepstep.wire.registry import TAGS
 from keepstep.wire.times import placed
 
 log = logging.getLogger("keepstep.controller")
@@ -40,8 +37,11 @@ log = logging.getLogger("keepstep.controller")
 
 HELLO_TIMEOUT_S = 10.0
 MAX_WAITING_MESSAGES = 1024
-MAX_QUESTIONS = 64
-LATE_S = 2.0  # without a word, from an agent that sends heartbeats
+MAX_PENDING_REQUESTS = 64
+LATE_S = 2.0  # a longer gap between messages counts as a late heartbeat
+HEARTBEAT = b""  # an agent's heartbeat is an empty message
+# Key in the ASGI scope's state: a callback that lifts the server's limits on unauthenticated clients.
+ON_AUTHENTICATED = "keepstep.on_authenticated"
 
 CLOSED_WRONG_TOKEN = 4401
 CLOSED_PROTOCOL = 4400
@@ -49,15 +49,16 @@ CLOSED_READ_ONLY = 4403
 CLOSED_UNREACHABLE = 4404
 CLOSED_TAKEN = 4410
 CLOSED_REPLACED = 4409
-LEFT_IN_ORDER = 4001  # what an agent says that will not come back
-OVER = (CLOSED_REPLACED, "the job has ended")
-# RFC 6455's registry: "try again later". An agent takes codes from 4000 on for a refusal for good, and ends its workers.
-LATER = (1013, "this controller has failed: another one will take the job up")
+CLOSED_LEAVING = 4001  # sent by an agent that exits and will not reconnect
+CLOSE_JOB_ENDED = (CLOSED_REPLACED, "the job has ended")
+# 1013 is "Try Again Later". An agent treats codes from 4000 up as a permanent rejection and stops its
+# workers.
+CLOSE_TRY_LATER = (1013, "this controller has failed: another controller will resume the job")
 
 # Starlette raises RuntimeError for a send after the close.
 _CONNECTION_ENDED = (WireError, WebSocketDisconnect, RuntimeError, OSError)
 
-# What an agent may report. The rest of the events are the controller's own.
+# Events that an agent may send. All others originate in the controller.
 AGENT_EVENTS = (
     evt.WorkerIdle,
     evt.SpareChecked,
@@ -91,31 +92,23 @@ AGENT_EVENTS = (
 )
 
 
-# How they begin on the wire (see `keepstep.wire.codec`).
-_JOINED = tuple(
-    f'{{"type":"{TAGS[kind]}"'.encode()
-    for kind in (evt.NodeProgressed, evt.NodeResumed, evt.NodeRecoveryPlanned)
-)
-
-
 class AgentLink:
-    """What is on its way to one node's agent. The newest connection counts."""
+    """The send queue and liveness state of one node's agent. Only the latest connection is used."""
 
     def __init__(self, node: str) -> None:
         self.node = node
         self.pid: int | None = None
         self.overflowed = False
-        self._waiting: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
-        self.connection = 0  # which one counts
-        self.told: Announce | None = None  # the newest announcement on this connection
-        self.muted = False  # until the machine has heard of the newest connection, nothing is meant for it
+        self._queue: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
+        self.connection = 0  # incremented for each new connection
+        self.last_announce: Announce | None = None  # last announcement sent on this connection
+        self.muted = False  # drop messages until the state machine has processed the latest connection
         self._unsent: object | None = None
         self._tasks: tuple[asyncio.Task[None], ...] = ()
-        self._write: Callable[[bytes], bool] = lambda data: False
-        self._asked: dict[int, Callable[[str, Answer], None]] = {}
-        self.heartbeat_s = self.progress_s = 0.0  # how often it was told to say that it is there, and how far
-        self.late = 0  # how often it said so later than that explains
-        self._beats = False
+        self._pending: dict[int, Callable[[str, Answer], None]] = {}
+        self.heartbeat_s = self.progress_s = 0.0  # intervals that the agent was told to use
+        self.late = 0  # number of late heartbeats
+        self._sends_heartbeats = False
         self._heard_s = time.monotonic()
         self._delivering = False
 
@@ -125,147 +118,140 @@ class AgentLink:
 
     @property
     def heard_s(self) -> float:
-        """When this agent last said anything; now, while we are the ones who do not listen to it."""
+        """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
         return time.monotonic() if self._delivering else self._heard_s
 
     async def deliver(self, message: evt.Event | HealthSeen, deliver: Deliver) -> None:
-        """Pass an event on. It may take a while, and the agent's next heartbeats wait behind it."""
+        """Deliver an event. This may block, and the agent's heartbeats are not read in the meantime."""
         self._delivering = True
         try:
             await deliver(self, message)
         finally:
             self._delivering = False
+            self._heard_s = time.monotonic()
 
     def send(self, message: object) -> None:
-        """Queue a message, or one encoded already. A full queue marks the link as overflowed: that agent no
-        longer listens."""
-        idle = self.connected and self._unsent is None and self._waiting.empty()
-        if idle and isinstance(message, bytes) and self._write(message):  # as those for all agents are
-            return
+        """Queue a message or its encoded bytes. If the queue is full, set `overflowed`: the agent has stopped
+        reading.
+        """
         try:
-            self._waiting.put_nowait(message)
+            self._queue.put_nowait(message)
         except asyncio.QueueFull:
             self.overflowed = True
 
-    def forget_unsent(self) -> None:
-        """Drop what an earlier connection did not take: its agent may not be the one that listens now."""
-        self._unsent, self.overflowed, self.muted, self.told = None, False, True, None
+    def reset_for_new_connection(self) -> None:
+        """Discard messages queued for an earlier connection, which may have belonged to a different agent
+        process.
+        """
+        self._unsent, self.overflowed, self.muted, self.last_announce = None, False, True, None
         self.connection += 1
-        while not self._waiting.empty():
-            self._waiting.get_nowait()
-            self._waiting.task_done()
+        while not self._queue.empty():
+            self._queue.get_nowait()
+            self._queue.task_done()
 
-    def ask(self, request: int, question: bytes, hear: Callable[[str, Answer], None]) -> str:
-        """Send an encoded Ask; `hear(node, answer)` is called once, unless `forget` comes first. Returns why not, or ""."""
-        if not self.connected or len(self._asked) >= MAX_QUESTIONS:
-            why = "has too many open questions" if self.connected else "is not connected"
-            return f"the agent of {self.node} {why}"
-        self._asked[request] = hear
-        self.send(question)
+    def ask(self, request: int, payload: bytes, callback: Callable[[str, Answer], None]) -> str:
+        """Send an encoded `Ask`. Return an error message, or "" on success.
+
+        `callback(node, answer)` is called once, unless `forget` is called first.
+        """
+        if not self.connected or len(self._pending) >= MAX_PENDING_REQUESTS:
+            problem = "has too many pending requests" if self.connected else "is not connected"
+            return f"the agent of {self.node} {problem}"
+        self._pending[request] = callback
+        self.send(payload)
         return ""
 
     def forget(self, request: int) -> None:
-        """Its answer is not waited for any more."""
-        self._asked.pop(request, None)
+        """Stop waiting for the answer to a request."""
+        self._pending.pop(request, None)
 
-    def hear(self, message: object) -> bool:
-        """Take what is for this link alone: True when the message was no event for the machine."""
-        self._note_word()
-        if isinstance(message, Answer) and (hear := self._asked.pop(message.request, None)) is not None:
-            hear(self.node, message)
+    def on_message(self, message: object) -> bool:
+        """Record a received message and dispatch it if it is an `Answer`. Return whether it was one."""
+        self._mark_alive()
+        if isinstance(message, Answer) and (callback := self._pending.pop(message.request, None)) is not None:
+            callback(self.node, message)
         return isinstance(message, Answer)
 
-    def _beat(self) -> None:
-        self._note_word()
-        self._beats = True
+    def on_heartbeat(self) -> None:
+        """Record a heartbeat."""
+        self._mark_alive()
+        self._sends_heartbeats = True
 
-    def _note_word(self) -> None:
+    def _mark_alive(self) -> None:
         now_s = time.monotonic()
-        self.late += self._beats and now_s - self._heard_s > LATE_S
+        self.late += self._sends_heartbeats and now_s - self._heard_s > LATE_S
         self._heard_s = now_s
 
     async def drained(self) -> None:
-        """Returns when everything has been sent (call with a timeout)."""
-        await self._waiting.join()
+        """Wait until all queued messages are sent. Call this with a timeout."""
+        await self._queue.join()
 
-    def attach(self, socket: WebSocket, deliver: Deliver, join: Join) -> tuple[asyncio.Task[None], ...]:
-        """Speak over this connection from now on; an older one is given up."""
+    def attach(self, socket: WebSocket, deliver: Deliver) -> tuple[asyncio.Task[None], ...]:
+        """Use this connection from now on, and cancel the previous one."""
         for task in self._tasks:
             task.cancel()
-        pump = asyncio.create_task(self._pump(socket), name=f"to-agent-{self.node}")
-        read = asyncio.create_task(_read(socket, self, deliver), name=f"from-agent-{self.node}")
-        self._tasks = (pump, read)
-        self._write = shortcut.take(socket.scope, self._beat, partial(self._take, read, join))
+        sender = asyncio.create_task(self._send_loop(socket), name=f"to-agent-{self.node}")
+        read = asyncio.create_task(_receive_loop(socket, self, deliver), name=f"from-agent-{self.node}")
+        self._tasks = (sender, read)
         self._heard_s = time.monotonic()
         return self._tasks
 
-    def _take(self, read: asyncio.Task[None], join: Join, data: bytes) -> bool:
-        """One of the reports that thousands make at the same moment, past `read`, which would wake for each.
-
-        False: it is none, or something is wrong with it, which `read` finds and says.
-        """
-        if not data.startswith(_JOINED) or self._delivering or read.done() or read.cancelling():
-            return False
-        try:
-            taken = join(self.node, decode(data))
-        except WireError:
-            return False
-        if taken:
-            self._note_word()
-        return taken
-
     def drop(self) -> None:
-        """End the connection: its agent comes back and says what lives on its node."""
+        """Close the connection. The agent reconnects and reports its workers again."""
         for task in self._tasks:
-            task.cancel()
+            task.get_loop().call_soon(task.cancel)  # deferred, so that queued messages are sent first
 
     def detach(self, tasks: tuple[asyncio.Task[None], ...]) -> None:
-        """A connection ended; when a newer one has replaced it, that one stays."""
+        """Mark a connection as closed, unless a newer one has replaced it."""
         if self._tasks is tasks:
             self._tasks = ()
 
-    async def _pump(self, socket: WebSocket) -> None:
-        """Send what waits, in order, until cancelled; a message counts as sent when the socket took it."""
+    async def _send_loop(self, socket: WebSocket) -> None:
+        """Send queued messages in order until cancelled. A message counts as sent once the socket accepts it."""
         while True:
             if self._unsent is None:
-                self._unsent = await self._waiting.get()
+                self._unsent = await self._queue.get()
             unsent = self._unsent
             await socket.send_bytes(unsent if isinstance(unsent, bytes) else encode(unsent))
             self._unsent = None
-            self._waiting.task_done()
+            self._queue.task_done()
 
 
 Deliver = Callable[[AgentLink, Any], Awaitable[None]]
-Join = Callable[[str, Any], bool]
 
 
-async def greet(socket: WebSocket, token: str) -> AgentHello | None:
-    """Accept a connection and check its first message; None (and closed, with the reason) when it may not stay."""
+async def authenticate(socket: WebSocket, token: str) -> AgentHello | None:
+    """Accept a connection and authenticate its hello. On failure, close it with the reason and return None."""
     await socket.accept()
     try:
         hello = decode(await asyncio.wait_for(_receive(socket), HELLO_TIMEOUT_S))
         if not isinstance(hello, AgentHello):
             raise WireError(f"expected AgentHello, got {type(hello).__name__}")
     except (TimeoutError, WireError) as error:
-        await refuse(socket, CLOSED_PROTOCOL, str(error) or "no AgentHello in time")
+        await close_with_reason(socket, CLOSED_PROTOCOL, str(error) or "timed out waiting for AgentHello")
         return None
     except WebSocketDisconnect:
         return None
     if same_token(hello.token, read_token(token)):
-        await refuse(socket, CLOSED_READ_ONLY, "this token may only read: an agent needs the job's own token")
+        await close_with_reason(
+            socket, CLOSED_READ_ONLY, "this token is read-only: an agent needs the job's full token"
+        )
         return None
     if not same_token(hello.token, token):
-        await refuse(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
+        await close_with_reason(socket, CLOSED_WRONG_TOKEN, "the token does not match this job's")
         return None
     if hello.version != PROTOCOL_VERSION:
-        reason = f"agent speaks protocol {hello.version}, this controller {PROTOCOL_VERSION}: install the same Keepstep"
-        await refuse(socket, CLOSED_PROTOCOL, reason)
+        reason = (
+            f"the agent uses protocol {hello.version}, the controller {PROTOCOL_VERSION}: install the same "
+            "Keepstep version"
+        )
+        await close_with_reason(socket, CLOSED_PROTOCOL, reason)
         return None
     return hello
 
 
-def joined(hello: AgentHello) -> evt.AgentJoined:
-    """What the machine hears of an agent that was admitted."""
+def joined_event(hello: AgentHello) -> evt.AgentJoined:
+    """Build the state machine event for an admitted agent."""
     return evt.AgentJoined(
         node=hello.node,
         slots=hello.slots,
@@ -279,17 +265,16 @@ def joined(hello: AgentHello) -> evt.AgentJoined:
     )
 
 
-async def converse(
-    socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver, join: Join
+async def serve_connection(
+    socket: WebSocket, link: AgentLink, welcome: AgentWelcome, deliver: Deliver
 ) -> str | None:
-    """Speak with a greeted agent until it leaves. `deliver` may make it wait: that is the back-pressure.
+    """Serve an admitted agent until it disconnects. `deliver` may block, which applies backpressure.
 
-    `join(node, report)` takes what can be told together with other nodes' reports; False: it has to be delivered.
-
-    Returns the agent's own words when it left for good; None when it may come back.
+    Returns the agent's reason if it left permanently, or None if it may reconnect.
     """
+    socket.scope["state"][ON_AUTHENTICATED]()
     await socket.send_bytes(encode(welcome))
-    tasks = link.attach(socket, deliver, join)
+    tasks = link.attach(socket, deliver)
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -300,25 +285,31 @@ async def converse(
     reason = next((str(outcome) for outcome in outcomes if isinstance(outcome, WireError)), None)
     if reason is not None:
         log.warning("agent of %s: %s", link.node, reason)
-        await refuse(socket, CLOSED_PROTOCOL, reason)
+        await close_with_reason(socket, CLOSED_PROTOCOL, reason)
     else:
-        await refuse(socket, CLOSED_REPLACED, "closed")
+        await close_with_reason(socket, CLOSED_REPLACED, "closed")
     for outcome in outcomes:
         if isinstance(outcome, Exception) and not isinstance(outcome, _CONNECTION_ENDED):
             raise outcome
-    ends = [one for one in outcomes if isinstance(one, WebSocketDisconnect) and one.code == LEFT_IN_ORDER]
-    return (ends[0].reason or "it was told to") if ends else None
+    goodbyes = [
+        item for item in outcomes if isinstance(item, WebSocketDisconnect) and item.code == CLOSED_LEAVING
+    ]
+    return (goodbyes[0].reason or "requested") if goodbyes else None
 
 
-async def _read(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
+async def _receive_loop(socket: WebSocket, link: AgentLink, deliver: Deliver) -> None:
     while True:
-        message = placed(decode(await _receive(socket)), time.monotonic())
-        if link.hear(message):
+        data = await _receive(socket)
+        if data == HEARTBEAT:
+            link.on_heartbeat()
+            continue
+        message = placed(decode(data), time.monotonic())
+        if link.on_message(message):
             continue
         if not isinstance(message, AGENT_EVENTS):
             raise WireError(f"an agent may not send {type(message).__name__}")
         if isinstance(message, LeaveAnnounced) and message.node != link.node:
-            raise WireError(f"the agent of {link.node} speaks of {message.node[:64]!r}")
+            raise WireError(f"the agent of {link.node} reported on behalf of {message.node[:64]!r}")
         await link.deliver(message, deliver)
 
 
@@ -330,7 +321,7 @@ async def _receive(socket: WebSocket) -> bytes:
     return data if isinstance(data, bytes) else str(raw.get("text") or "").encode("utf-8", "replace")
 
 
-async def refuse(socket: WebSocket, code: int, reason: str) -> None:
-    """Close with a reason; a peer that is already gone is no error."""
+async def close_with_reason(socket: WebSocket, code: int, reason: str) -> None:
+    """Close the connection with a reason, ignoring a peer that has already disconnected."""
     with contextlib.suppress(RuntimeError, WebSocketDisconnect, OSError):
         await socket.close(code, reason.encode("ascii", "replace")[:120].decode())

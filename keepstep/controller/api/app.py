@@ -1,4 +1,4 @@
-"""The controller's HTTP API: read the job's state, ask it to stop. Every request shows a token."""
+"""The controller's HTTP API: job status and control. All requests require a token."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import backfill, diagnostics, health, migration, network, signals
-from keepstep.controller.api.bodies import body_of, parsed
+from keepstep.controller.api.bodies import parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.wire.auth import read_token
 
@@ -26,20 +26,23 @@ if TYPE_CHECKING:
 def build_app(
     controller: Controller, *, open_metrics: bool = False, beside: Callable[[], str | None] = lambda: None
 ) -> Starlette:
-    """All routes of one controller. `open_metrics`: this machine's processes need no token for /metrics.
+    """Build the application for one controller.
 
-    `beside`: where others reach the agent in the controller's own process, None without one; empty until it listens.
+    If `open_metrics` is set, loopback clients can read /metrics without a token. `beside()` returns the
+    advertised address of the embedded agent: None if there is no such agent, and "" until it listens.
     """
 
     async def job(request: Request) -> Response:
-        """All that an agent has to know before it joins: thousands ask when a large job begins."""
+        """Return what an agent needs before it joins. Kept cheap, because thousands call it when a large job
+        starts.
+        """
         where = beside()
         return JSONResponse({"job": controller.spec.job, **({} if where is None else {"beside": where})})
 
     async def status(request: Request) -> Response:
         most = request.query_params.get("most")
         if most is not None and not (most.isascii() and most.isdecimal() and len(most) < 10):
-            raise HTTPException(400, "most is a number of ranks")
+            raise HTTPException(400, "most must be a number of ranks")
         return JSONResponse(controller.status(None if most is None else int(most)))
 
     async def incidents(request: Request) -> Response:
@@ -59,7 +62,7 @@ def build_app(
         return Response(controller.metrics.text(), headers={"Content-Type": CONTENT_TYPE})
 
     async def stop(request: Request) -> Response:
-        hard = await _hard(request)
+        hard = await _parse_hard_flag(request)
         controller.request_stop("API", hard=hard)
         return JSONResponse({"stopping": True, "hard": hard}, status_code=202)
 
@@ -86,12 +89,12 @@ def build_app(
     return app
 
 
-async def _hard(request: Request) -> bool:
-    """`{"hard": true}` or nothing. Anything else is refused with 400."""
-    body = await body_of(request)
+async def _parse_hard_flag(request: Request) -> bool:
+    """Parse an optional `{"hard": true}` body. Anything else is rejected with 400."""
+    body = await read_body(request)
     if not body:
         return False
-    value = parsed(body)
+    value = parse_json(body)
     if not isinstance(value, dict) or set(value) - {"hard"} or not isinstance(value.get("hard", False), bool):
         raise HTTPException(400, 'expected {"hard": true or false}')
     return bool(value.get("hard", False))
@@ -103,9 +106,9 @@ async def _error(request: Request, error: Exception) -> Response:
 
 
 class _RequireToken:
-    """Answers 401 without a token of this job, 403 when the reader's token asks for more than to read.
+    """Middleware that returns 401 without a valid token, and 403 for a write with the read-only token.
 
-    Agents show theirs in their first message.
+    Agents authenticate in their first WebSocket message instead.
     """
 
     def __init__(self, app: ASGIApp, token: str, open_metrics: bool) -> None:
@@ -115,33 +118,34 @@ class _RequireToken:
         self._read_token = read_token(token)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and (refusal := self._refusal(Request(scope))) is not None:
-            await refusal(scope, receive, send)
+        if scope["type"] == "http" and (rejection := self._reject(Request(scope))) is not None:
+            await rejection(scope, receive, send)
             return
         await self._app(scope, receive, send)
 
-    def _refusal(self, request: Request) -> Response | None:
-        if self._open_metrics and request.url.path == "/metrics" and _is_of_this_machine(request):
+    def _reject(self, request: Request) -> Response | None:
+        if self._open_metrics and request.url.path == "/metrics" and _is_loopback_client(request):
             return None
-        scheme, _, shown = request.headers.get("authorization", "").partition(" ")
-        # Both are always compared, so that the time taken tells nothing.
-        full = same_token(shown.strip(), self._token)
-        reader = same_token(shown.strip(), self._read_token)
+        scheme, _, presented = request.headers.get("authorization", "").partition(" ")
+        # Always compare both, to avoid a timing side channel.
+        full = same_token(presented.strip(), self._token)
+        reader = same_token(presented.strip(), self._read_token)
         if scheme.lower() != "bearer" or not (full or reader):
             headers = {"WWW-Authenticate": "Bearer"}
             return JSONResponse({"error": "this job's token is missing or wrong"}, 401, headers)
         if not full and request.method not in ("GET", "HEAD"):
             return JSONResponse(
                 {
-                    "error": "this token may only read: changes need the job's own (the file token beside token.read)"
+                    "error": "this token is read-only: changes need the job's full token (the file `token`, "
+                    "next to `token.read`)"
                 },
                 403,
             )
         return None
 
 
-def _is_of_this_machine(request: Request) -> bool:
-    """By the address it comes from: loopback has no strangers but other users of the machine."""
+def _is_loopback_client(request: Request) -> bool:
+    """Return whether the client connects from a loopback address. That includes other users of this machine."""
     try:
         return request.client is not None and ipaddress.ip_address(request.client.host).is_loopback
     except ValueError:

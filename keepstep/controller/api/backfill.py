@@ -1,4 +1,4 @@
-"""What `keepstep fill` asks for: low-priority commands queued and taken back, refused with one line."""
+"""Routes for `keepstep fill`: add and remove backfill jobs."""
 
 from __future__ import annotations
 
@@ -9,34 +9,34 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import object_of
+from keepstep.controller.api.bodies import read_json_object
 from keepstep.core.events import BackfillAdded, BackfillRemoved
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
 
-MAX_WORDS = 1000
+MAX_ARGUMENTS = 1000
 MAX_TEXT = 4096
 MAX_PRIORITY = 1000
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`POST /api/fill` and `/api/fill/remove`; 409 with the reason when it cannot be done."""
+    """Return `POST /api/fill` and `/api/fill/remove`. A rejected request gets 409 with the reason."""
 
-    async def put(event: BackfillAdded | BackfillRemoved) -> Response:
-        refusal = await controller.request(event)
-        if refusal is not None:
-            raise HTTPException(409, refusal)
+    async def submit(event: BackfillAdded | BackfillRemoved) -> Response:
+        rejection = await controller.request(event)
+        if rejection is not None:
+            raise HTTPException(409, rejection)
         return JSONResponse({"accepted": True}, status_code=202)
 
     async def add(request: Request) -> Response:
-        return await put(_added(await object_of(request)))
+        return await submit(_parse_add(await read_json_object(request)))
 
     async def remove(request: Request) -> Response:
-        body = await object_of(request)
+        body = await read_json_object(request)
         if set(body) != {"fill"} or type(body["fill"]) is not int:
-            raise HTTPException(400, 'expected {"fill": its number}')
-        return await put(BackfillRemoved(fill=body["fill"]))
+            raise HTTPException(400, 'expected {"fill": <job number>}')
+        return await submit(BackfillRemoved(fill=body["fill"]))
 
     return [
         Route("/api/fill", add, methods=["POST"]),
@@ -44,17 +44,19 @@ def routes(controller: Controller) -> list[BaseRoute]:
     ]
 
 
-def _added(body: dict[str, Any]) -> BackfillAdded:
+def _parse_add(body: dict[str, Any]) -> BackfillAdded:
     known = {"command", "directory", "priority", "by"}
     if unknown := sorted(set(body) - known):
         raise HTTPException(400, f"unknown field {unknown[0][:40]!r}")
     command, priority = body.get("command"), body.get("priority", 0)
-    if not isinstance(command, list) or not command or len(command) > MAX_WORDS:
-        raise HTTPException(400, f"command must be a list of 1 to {MAX_WORDS} words")
-    if not all(isinstance(word, str) and "\0" not in word for word in command) or not command[0]:
-        raise HTTPException(400, "command must consist of words without NUL, the first not empty")
+    if not isinstance(command, list) or not command or len(command) > MAX_ARGUMENTS:
+        raise HTTPException(400, f"command must be a list of 1 to {MAX_ARGUMENTS} strings")
+    if not all(isinstance(argument, str) and "\0" not in argument for argument in command) or not command[0]:
+        raise HTTPException(
+            400, "command must consist of strings without NUL, and the first must not be empty"
+        )
     if type(priority) is not int or abs(priority) > MAX_PRIORITY:
-        raise HTTPException(400, f"priority must be a whole number from -{MAX_PRIORITY} to {MAX_PRIORITY}")
+        raise HTTPException(400, f"priority must be an integer from -{MAX_PRIORITY} to {MAX_PRIORITY}")
     texts = {}
     for name in ("directory", "by"):
         value = body.get(name, "")

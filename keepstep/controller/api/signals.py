@@ -1,4 +1,4 @@
-"""Health signals that somebody posts: checked here, judged by the policy in the machine."""
+"""Route for posting health signals. They are validated here and evaluated by the policy in the state machine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import object_of
+from keepstep.controller.api.bodies import read_json_object
 from keepstep.core.events import FLAGS, NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
 from keepstep.errors import WireError
 
@@ -20,7 +20,7 @@ MAX_TEXT = 500
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`POST /api/signals`: one signal; 404 for a node that is not there."""
+    """Return `POST /api/signals`, which takes one signal. An unknown node gets 404."""
 
     async def signal(request: Request) -> Response:
         event = SignalSeen(**await _body(request))
@@ -38,21 +38,21 @@ def routes(controller: Controller) -> list[BaseRoute]:
 
 
 async def _body(request: Request) -> dict[str, Any]:
-    """The signal's fields. Raises HTTPException 400 or 413 for anything that it should not be."""
-    body = await object_of(request)
+    """Read and validate the signal's fields. Raises HTTPException 400 or 413."""
+    body = await read_json_object(request)
     for name, value in body.items():
         if name in TEXTS:
-            fine = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
+            valid = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
         elif name in WHOLE:
-            fine = type(value) is int and 0 <= value < 1 << 31
+            valid = type(value) is int and 0 <= value < 1 << 31
         elif name in NUMBERS:
-            fine = type(value) in (int, float) and abs(value) < 1e18
+            valid = type(value) in (int, float) and abs(value) < 1e18
         elif name in FLAGS:
-            fine = isinstance(value, bool)
+            valid = isinstance(value, bool)
         else:
             raise HTTPException(400, f"unknown field {name[:40]!r}")
-        if not fine:
-            raise HTTPException(400, f"{name} makes no sense")
+        if not valid:
+            raise HTTPException(400, f"{name} has an invalid value")
     for name in ("node", "source", "kind", "severity"):
         if not body.get(name):
             raise HTTPException(400, f"{name} is missing")

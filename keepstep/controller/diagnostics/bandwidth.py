@@ -1,6 +1,6 @@
-"""Clocks and network between the nodes, measured through their agents when somebody asks.
+"""On-demand measurement of bandwidth, latency and clock offsets between nodes, through their agents.
 
-It brings agents together and takes their answers; whether a figure is good is judged elsewhere.
+The callers evaluate the results.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ CLOCK_TRIES = 5
 SECRET_BYTES = 32
 
 
-class Asking(Protocol):
-    """What is needed of the controller."""
+class NodeClient(Protocol):
+    """The part of the controller that this module uses."""
 
     @property
     def nodes(self) -> tuple[str, ...]: ...
@@ -33,12 +33,12 @@ class Asking(Protocol):
     async def ask(self, node: str, what: str, about: Mapping[str, Any], timeout_s: float) -> Answer: ...
 
 
-async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
-    """What came of the core's order, as an event. Never raises."""
-    link = await measure_link(controller, order.node, order.to)
+async def run_link_measurement(controller: NodeClient, action: MeasureLink) -> LinkMeasured:
+    """Execute a `MeasureLink` action and return the result as an event. Never raises."""
+    link = await measure_link(controller, action.node, action.to)
     return LinkMeasured(
-        node=order.node,
-        to=order.to,
+        node=action.node,
+        to=action.to,
         bytes_per_s=int(link["bytes_per_s"] or 0),
         latency_s=link["latency_s"] or 0.0,
         detail=link["detail"],
@@ -46,15 +46,17 @@ async def link_measured(controller: Asking, order: MeasureLink) -> LinkMeasured:
 
 
 async def measure_link(
-    controller: Asking, node: str, to: str, *, most_bytes: int = BYTES, seconds: float = SECONDS
+    controller: NodeClient, node: str, to: str, *, max_bytes: int = BYTES, seconds: float = SECONDS
 ) -> dict[str, Any]:
-    """How fast `node` sends to `to`: `bytes_per_s`, `latency_s` of a round trip; or `detail`, why not. Never raises."""
+    """Measure `bytes_per_s` and round-trip `latency_s` from `node` to `to`. On failure, set `detail` instead
+    of raising.
+    """
     link: dict[str, Any] = {"from": node, "to": to, "bytes_per_s": None, "latency_s": None, "detail": ""}
     secret = secrets.token_hex(SECRET_BYTES)
-    place = await controller.ask(to, "link.listen", {"secret": secret}, ANSWER_TIMEOUT_S)
-    if not place.ok:
-        return {**link, "detail": f"{to} cannot be measured: {place.detail}"}
-    about = {**json.loads(place.data), "secret": secret, "bytes": most_bytes, "seconds": seconds}
+    listener = await controller.ask(to, "link.listen", {"secret": secret}, ANSWER_TIMEOUT_S)
+    if not listener.ok:
+        return {**link, "detail": f"{to} cannot be measured: {listener.detail}"}
+    about = {**json.loads(listener.data), "secret": secret, "bytes": max_bytes, "seconds": seconds}
     answer = await controller.ask(node, "link.send", about, ANSWER_TIMEOUT_S)
     if not answer.ok:
         return {
@@ -66,8 +68,8 @@ async def measure_link(
     return {**link, "bytes_per_s": rate, "latency_s": found["latency_s"]}
 
 
-async def measure_network(controller: Asking) -> list[dict[str, Any]]:
-    """Each node to the next one, in a ring: every node sends once and receives once, few at the same time."""
+async def measure_network(controller: NodeClient) -> list[dict[str, Any]]:
+    """Measure the links of a ring over all nodes, so that each node sends once and receives once."""
     nodes = sorted(controller.nodes)
     if len(nodes) < 2:
         return []
@@ -79,19 +81,19 @@ async def measure_network(controller: Asking) -> list[dict[str, Any]]:
 
 
 def _rounds(pairs: Sequence[tuple[str, str]]) -> list[list[tuple[str, str]]]:
-    """No node sends and receives in one round, so that no measurement disturbs another."""
+    """Split the pairs into rounds in which no node appears twice, so that measurements do not interfere."""
     rounds = [list(pairs[0::2]), list(pairs[1::2])]
     if len(pairs) % 2:  # the last one shares a node with the first
         rounds.append([rounds[0].pop()])
     return [round_ for round_ in rounds if round_]
 
 
-async def measure_clocks(controller: Asking) -> list[dict[str, Any]]:
-    """By node: how far its clock is ahead of this machine's, at most `error_s` wrong. Never raises."""
+async def measure_clocks(controller: NodeClient) -> list[dict[str, Any]]:
+    """Measure how far each node's clock is ahead of the local one, to within `error_s`. Never raises."""
     return list(await asyncio.gather(*(_clock(controller, node) for node in sorted(controller.nodes))))
 
 
-async def _clock(controller: Asking, node: str) -> dict[str, Any]:
+async def _clock(controller: NodeClient, node: str) -> dict[str, Any]:
     best: dict[str, Any] = {"node": node, "ahead_s": None, "error_s": None, "detail": ""}
     for _ in range(CLOCK_TRIES):
         before_ns = time.time_ns()

@@ -1,4 +1,4 @@
-"""A real controller whose machine answers as a test has written it, and a hand that plays its agents."""
+"""Test harness: a real controller with a scripted state machine, and fake agents."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DEADLINE_S = 20
 
 
 class ScriptedMachine:
-    """Answers an event by its type; remembers what it was told."""
+    """Returns scripted actions by event type, and records the events."""
 
     def __init__(
         self, answers: dict[type, Sequence[act.Action] | Callable[[Any], Sequence[act.Action]]]
@@ -54,18 +54,18 @@ class ScriptedMachine:
 
 
 class Job:
-    """A controller that is running, with what a test looks at."""
+    """A running controller with its ledger, server and log."""
 
     def __init__(self, folder: Path, machine: ScriptedMachine, **options: Any) -> None:
         self.machine = machine
-        self.said: list[tuple[str, str]] = []
+        self.logs: list[tuple[str, str]] = []
         self.ledger = Ledger(folder / "ledger.sqlite")
         self.controller = Controller(
             machine=machine,
             spec=SPEC,
             token=TOKEN,
             ledger=self.ledger,
-            say=lambda text, level: self.said.append((text, level)),
+            say=lambda text, level: self.logs.append((text, level)),
             **options,
         )
         self.server = Server(build_app(self.controller), bind("127.0.0.1", 0))
@@ -102,7 +102,7 @@ async def agent(job: Job, hello: AgentHello = HELLO) -> AsyncIterator[ClientConn
         yield socket
 
 
-async def heard(socket: ClientConnection) -> Any:
+async def receive(socket: ClientConnection) -> Any:
     async with asyncio.timeout(DEADLINE_S):
         return decode(await socket.recv(decode=False))
 
@@ -116,10 +116,10 @@ async def until(condition: Callable[[], bool]) -> None:
 def play(
     folder: Path,
     machine: ScriptedMachine,
-    story: Callable[[Job, asyncio.Task[int]], Awaitable[None]],
+    scenario: Callable[[Job, asyncio.Task[int]], Awaitable[None]],
     **options: Any,
 ) -> tuple[Job, int]:
-    """Run a controller and a story beside it; returns when the controller has ended."""
+    """Run a controller concurrently with a scenario, and return when the controller exits."""
 
     async def main() -> tuple[Job, int]:
         job = Job(folder, machine, **options)
@@ -127,7 +127,7 @@ def play(
         running = asyncio.create_task(job.controller.run())
         try:
             async with asyncio.timeout(DEADLINE_S * 2):
-                await story(job, running)
+                await scenario(job, running)
                 return job, await running
         finally:
             running.cancel()

@@ -1,4 +1,4 @@
-"""Who the controller takes as an agent, what it believes, and what the reader's token may do."""
+"""Agent admission, report validation and the read-only token."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed
 
 from keepstep.controller.agents import batching
-from keepstep.controller.agents.batching import FEW_AGENTS
+from keepstep.controller.agents.batching import BATCHING_THRESHOLD
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.types import Generation
@@ -35,8 +35,8 @@ def machine() -> ScriptedMachine:
     return ScriptedMachine({evt.StopRequested: END, evt.AgentJoined: BEGIN})
 
 
-async def refusal(job: Job, hello: AgentHello) -> tuple[int, str]:
-    """How an agent with this hello is turned away."""
+async def rejection(job: Job, hello: AgentHello) -> tuple[int, str]:
+    """Return the close code and reason with which this hello is rejected."""
     async with connect(job.websocket_url, proxy=None) as sock:
         await sock.send(encode(hello))
         with pytest.raises(ConnectionClosed) as closed:
@@ -46,17 +46,17 @@ async def refusal(job: Job, hello: AgentHello) -> tuple[int, str]:
 
 
 async def drain(sock: ClientConnection) -> None:
-    """Read on until the connection ends."""
+    """Read until the connection closes."""
     while True:
         await sock.recv(decode=False)
 
 
-def tell(tmp_path: Path, story: Any) -> Job:
-    async def whole(job: Job, running: asyncio.Task[int]) -> None:
-        await story(job)
+def run_with_stop(tmp_path: Path, scenario: Any) -> Job:
+    async def wrapper(job: Job, running: asyncio.Task[int]) -> None:
+        await scenario(job)
         job.controller.request_stop("SIGTERM")
 
-    job, _ = play(tmp_path, machine(), whole)
+    job, _ = play(tmp_path, machine(), wrapper)
     return job
 
 
@@ -69,69 +69,69 @@ def listener() -> Iterator[socket.socket]:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
-        ({"node": "../etc"}, "a node's name is"),
-        ({"node": ""}, "a node's name is"),
-        ({"node": "n" * 65}, "a node's name is"),
-        ({"slots": 0}, "a node offers 1 to"),
-        ({"slots": 1 << 40}, "a node offers 1 to"),
-        ({"labels": {"rack": "r" * 1000}}, "a node has at most"),
-        ({"workers": (-1,)}, "workers have numbers"),
+        ({"node": "../etc"}, "a node name must be"),
+        ({"node": ""}, "a node name must be"),
+        ({"node": "n" * 65}, "a node name must be"),
+        ({"slots": 0}, "a node must have 1 to"),
+        ({"slots": 1 << 40}, "a node must have 1 to"),
+        ({"labels": {"rack": "r" * 1000}}, "a node may have at most"),
+        ({"workers": (-1,)}, "worker numbers must not be negative"),
         ({"peer": "no-port"}, "not HOST:PORT"),
-        ({"token": read_token(TOKEN)}, "this token may only read"),
+        ({"token": read_token(TOKEN)}, "this token is read-only"),
     ],
 )
-def test_what_an_agent_says_of_itself_is_checked(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
-    async def story(job: Job) -> None:
-        code, reason = await refusal(job, replace(HELLO, **changed))
-        assert 4400 <= code < 4500 and said in reason
+def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], expected: str) -> None:
+    async def scenario(job: Job) -> None:
+        code, reason = await rejection(job, replace(HELLO, **changed))
+        assert 4400 <= code < 4500 and expected in reason
 
-    told = tell(tmp_path, story).machine.told
-    assert not any(isinstance(event, evt.AgentJoined) for event in told)
+    events = run_with_stop(tmp_path, scenario).machine.told
+    assert not any(isinstance(event, evt.AgentJoined) for event in events)
 
 
-def test_an_agent_that_others_could_not_reach_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_unreachable_agent_is_rejected_with_a_fix(tmp_path: Path) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        peer = f"127.0.0.1:{closed.getsockname()[1]}"  # nobody listens there
+        peer = f"127.0.0.1:{closed.getsockname()[1]}"  # bound but not listening
 
-        async def story(job: Job) -> None:
-            code, reason = await refusal(job, replace(HELLO, peer=peer))
+        async def scenario(job: Job) -> None:
+            code, reason = await rejection(job, replace(HELLO, peer=peer))
             assert code == 4404 and peer in reason and "--advertise" in reason
 
-        job = tell(tmp_path, story)
-    (line,) = [text for text, _ in job.said if "refused" in text]
-    assert peer in line and "its connection comes from 127.0.0.1" in line and "--advertise" in line
+        job = run_with_stop(tmp_path, scenario)
+    (line,) = [text for text, _ in job.logs if "rejected" in text]
+    assert peer in line and "it connects from 127.0.0.1" in line and "--advertise" in line
 
 
-def test_an_agent_that_can_be_reached_is_taken(tmp_path: Path, listener: socket.socket) -> None:
-    async def story(job: Job) -> None:
+def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, peer=f"127.0.0.1:{listener.getsockname()[1]}")):
             pass
 
-    assert any(isinstance(event, evt.AgentJoined) for event in tell(tmp_path, story).machine.told)
+    assert any(isinstance(event, evt.AgentJoined) for event in run_with_stop(tmp_path, scenario).machine.told)
 
 
-def test_a_name_belongs_to_one_agent_at_a_time(tmp_path: Path) -> None:
-    async def story(job: Job) -> None:
+def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job):
-            code, reason = await refusal(job, replace(HELLO, pid=os.getpid()))
-            assert code == 4410 and "give this one --node" in reason
+            code, reason = await rejection(job, replace(HELLO, pid=os.getpid()))
+            assert code == 4410 and "choose a different name with --node" in reason
         async with agent(job, replace(HELLO, pid=os.getpid())):
             pass  # the first one has left
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("few_agents", [0, FEW_AGENTS])  # reports of many go past the queues
+@pytest.mark.parametrize("threshold", [0, BATCHING_THRESHOLD])  # with and without batching
 @pytest.mark.parametrize(
-    ("lie", "said"),
+    ("report", "expected"),
     [
-        (evt.WorkerExited(worker=7, status=0), "worker 7 lives on m, and n speaks for it"),
-        (evt.ProbeAnswered(node="m", by="m", outcome="silent"), "n speaks for m"),
-        (evt.NodeProgressed(node="m", generation=0, published=1, steps={}), "n speaks for m"),
-        (evt.NodeProgressed(node="n", generation=0, published=1, steps={7: 1}), "worker 7 lives on m"),
+        (evt.WorkerExited(worker=7, status=0), "n reported on worker 7, which runs on m"),
+        (evt.ProbeAnswered(node="m", by="m", outcome="silent"), "n reported on behalf of m"),
+        (evt.NodeProgressed(node="m", generation=0, published=1, steps={}), "n reported on behalf of m"),
+        (evt.NodeProgressed(node="n", generation=0, published=1, steps={7: 1}), "worker 7, which runs on m"),
         (evt.NodeResumed(node="n", generation=0, steps={4: 1, 5: -1}), "steps of worker 5 cannot be -1"),
         (evt.FailureReported(worker=4, generation=3, reason=""), "generation 3 was never announced"),
         (
@@ -141,48 +141,48 @@ def test_a_name_belongs_to_one_agent_at_a_time(tmp_path: Path) -> None:
         (evt.WorkerExited(worker=4, status=0, step=-3), "step cannot be -3"),
     ],
 )
-def test_an_agent_that_lies_is_cut_off_and_the_lie_is_said(
-    tmp_path: Path, lie: evt.Event, said: str, few_agents: int, monkeypatch: pytest.MonkeyPatch
+def test_invalid_report_is_logged_and_closes_the_connection(
+    tmp_path: Path, report: evt.Event, expected: str, threshold: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "FEW_AGENTS", few_agents)
+    monkeypatch.setattr(batching, "BATCHING_THRESHOLD", threshold)
 
-    async def story(job: Job) -> None:
-        async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as liar:
+    async def scenario(job: Job) -> None:
+        async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as sender:
             await until(lambda: len(job.machine.told) == 2)
-            await liar.send(encode(lie))
+            await sender.send(encode(report))
             with pytest.raises(ConnectionClosed) as closed:
-                await drain(liar)
+                await drain(sender)
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 4400
 
-    job = tell(tmp_path, story)
-    assert sum(said in text for text, level in job.said if level == "error") == 1
-    assert not any(type(event) is type(lie) for event in job.machine.told)
+    job = run_with_stop(tmp_path, scenario)
+    assert sum(expected in text for text, level in job.logs if level == "error") == 1
+    assert not any(type(event) is type(report) for event in job.machine.told)
 
 
-def test_an_agent_cannot_claim_the_workers_of_another(tmp_path: Path) -> None:
-    async def story(job: Job) -> None:
+def test_agent_cannot_claim_another_nodes_workers(tmp_path: Path) -> None:
+    async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, node="m", workers=(7,))):
-            _, reason = await refusal(job, replace(HELLO, workers=(7,)))
-            assert "worker 7 lives on m" in reason
+            _, reason = await rejection(job, replace(HELLO, workers=(7,)))
+            assert "worker 7 runs on m" in reason
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
-def test_the_readers_token_reads_and_nothing_else(tmp_path: Path) -> None:
+def test_read_only_token_cannot_stop_the_job(tmp_path: Path) -> None:
     reader = read_token(TOKEN)
 
-    async def story(job: Job) -> None:
+    async def scenario(job: Job) -> None:
         for path in ("/api/status", "/api/incidents"):
             status, _ = await job.request("GET", path, token=reader)
             assert status == 200
         status, body = await job.request("POST", "/api/stop", token=reader)
-        assert status == 403 and "may only read" in body["error"]
+        assert status == 403 and "is read-only" in body["error"]
         assert not any(isinstance(event, evt.StopRequested) for event in job.machine.told)
 
-    tell(tmp_path, story)
+    run_with_stop(tmp_path, scenario)
 
 
-def test_both_tokens_lie_in_the_run_directory_for_their_owner_only(tmp_path: Path) -> None:
+def test_token_files_are_private_and_removed_with_the_address(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path / "run")
     run.make()
     run.publish_address("http://127.0.0.1:1", "j", TOKEN, read_token(TOKEN))

@@ -1,4 +1,4 @@
-"""The controller's API: only with the token, only on its own address, and gone when the job has ended."""
+"""The controller's API: authentication, input validation and the listener's lifetime."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.controller.scripted import (
 )
 
 
-def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
+def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
             evt.WorkerIdle: (act.Persist(kind="incident", body={"number": 1, "reason": "why"}),),
@@ -33,7 +33,7 @@ def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         paths = (
             "/api/job",
             "/api/status",
@@ -58,7 +58,7 @@ def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
         for wrong in ("", "-1", "x", "1" * 100):
             assert (await job.request("GET", f"/api/status?most={wrong}"))[0] == 400
         status, body = await job.request("GET", "/api/incidents")
-        assert status == 200 and [one["number"] for one in body["incidents"]] == [1]
+        assert status == 200 and [item["number"] for item in body["incidents"]] == [1]
         assert (await job.request("GET", "/api/incidents/1"))[1]["reason"] == "why"
         assert await job.request("GET", "/api/incidents/2") == (404, {"error": "there is no incident 2"})
         assert (await job.request("GET", "/nonsense"))[0] == 404
@@ -72,11 +72,11 @@ def test_the_api_answers_with_the_token_only(tmp_path: Path) -> None:
             {"stopping": True, "hard": True},
         )
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[-1] == evt.StopRequested(signal="API", hard=True)
 
 
-def test_a_port_in_use_is_one_clear_line() -> None:
+def test_port_in_use_is_a_one_line_error() -> None:
     taken = bind("127.0.0.1", 0)
     port = taken.getsockname()[1]
     with pytest.raises(UsageError, match=f"port {port} on 127.0.0.1 is in use") as caught:
@@ -85,15 +85,27 @@ def test_a_port_in_use_is_one_clear_line() -> None:
     taken.close()
 
 
-def test_the_listener_is_on_the_loopback_and_gone_after_stop(tmp_path: Path) -> None:
+def test_listener_binds_to_loopback_and_closes_on_stop(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
     urls: list[str] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         urls.append(job.server.url)
         assert job.server._sock.getsockname()[0] == "127.0.0.1"
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     with pytest.raises(ConnectionRefusedError):
         http.client.HTTPConnection(urls[0].removeprefix("http://"), timeout=5).connect()
+
+
+def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        async with agent(job):
+            pass
+        await until(lambda: not job.controller.nodes)
+        assert await job.request("GET", "/api/nodes/m/logs") == (404, {"error": "there is no node m"})
+        assert (await job.request("GET", "/api/nodes/n/logs"))[0] == 503
+        job.controller.request_stop("SIGINT")
+
+    play(tmp_path, ScriptedMachine({evt.StopRequested: END}), scenario)
