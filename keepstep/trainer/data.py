@@ -30,6 +30,7 @@ from keepstep.trainer.adapters.samplers import (
 )
 from keepstep.trainer.loaders.base import DataCursor
 from keepstep.trainer.loaders.components import epoch_setter
+from keepstep.trainer.loaders.generators import with_pipeline_generators
 
 MAX_REBUILDS = 3  # of one batch, after deaths of loader workers
 
@@ -58,7 +59,8 @@ class Cursor(DataCursor):
         self._set_epoch = set_epoch or epoch_setter(loader)
         self._samplers = sampler_chain(loader)
         _refuse_one_shot(self._samplers)
-        self._generators = own_generators(loader, self._samplers)
+        self._generators = with_pipeline_generators(own_generators(loader, self._samplers), loader)
+        self.generators = self._generators
         self._initial = rng.capture_each(self._generators)
         self._source = IndexSource(loader._index_sampler, type((self._samplers or [loader])[-1]).__name__)
         self._view = self._made_view()

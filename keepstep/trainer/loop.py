@@ -18,6 +18,7 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer import blame, device_waits, rng
 from keepstep.trainer.adapters.accelerate_state import protect_accelerators
 from keepstep.trainer.adapters.batches import Served, clone
+from keepstep.trainer.adapters.rng import is_generator, set_state_of, state_of
 from keepstep.trainer.description import FINGERPRINT_STEP, describe_state, is_due
 from keepstep.trainer.gate import Gate
 from keepstep.trainer.groups import Place
@@ -78,6 +79,8 @@ class Loop:
         self.proof = Proof(session, reports)
         self.in_block = False
         self._cursor = cursor
+        registered = (*session.protected.others.values(), *session.protected.per_rank.values())
+        self._registered_generators = list(filter(is_generator, registered)) if cursor is not None else []
         self._until = until
         self._take_over = take_over
         self._took_over = False
@@ -156,6 +159,8 @@ class Loop:
         if self._replay:
             served = self._replay.popleft()
             rng.restore(served.rng)
+            for generator, state in served.generator_states:
+                set_state_of(generator, state)
             return self._make_step(served.batch, retry=True)
         if not self._served:
             self._boundary()
@@ -169,16 +174,24 @@ class Loop:
             batch = self._call_loader(self._cursor.next_batch)
         except StopIteration:
             return None
-        self._served.append(Served(batch, rng.capture()))
+        generators = (*self._registered_generators, *self._cursor.generators)
+        self._served.append(Served(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
         """What the lost step was served may not be what it was: take it from the loader once more."""
-        assert self._cursor is not None
         assert self._start_cursor is not None
-        self._cursor.restore(self._start_cursor)
+        self._restore_cursor(self._start_cursor)
         rng.restore(self.recorder.start_rng)
         self._served.clear()
+
+    def _restore_cursor(self, position: dict[str, Any], *, verify: bool = True) -> None:
+        """Move the cursor. Registered generators are restored already, so undo what the loader does to them."""
+        assert self._cursor is not None
+        states = [(one, state_of(one)) for one in self._registered_generators]
+        self._cursor.restore(position, verify=verify)
+        for generator, state in states:
+            set_state_of(generator, state)
 
     def _call_loader(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a method of the cursor. Raises StepInterrupted if a failure interrupts its collectives."""
@@ -258,7 +271,7 @@ class Loop:
         self.session.rewind_due = False
         self._micro = 0
         if self._cursor is not None and cursor is not None:
-            self._cursor.restore(cursor, verify=own)
+            self._restore_cursor(cursor, verify=own)
         self._batches = step - closed_gates if cursor is None else cursor["served"]
         self.gate.scalers.forget_step()
 

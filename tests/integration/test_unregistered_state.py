@@ -61,6 +61,27 @@ for step in run.steps(loader, until=10):
         x, state["upcoming"] = state["upcoming"], torch.randn(8)
         train(x + batch)
 """
+AUGMENTED = """
+class Augmented(torch.utils.data.Dataset):
+    def __init__(self): self.rng = numpy.random.default_rng(run.rank)
+    def __len__(self): return 24
+    def __getitem__(self, index): return torch.full((8,), index / 24 + self.rng.random() + noise.random())
+
+data = Augmented()
+run.protect(per_rank={"noise": noise, "curriculum": curriculum})
+for step in run.steps(torch.utils.data.DataLoader(data, batch_size=4), epochs=2):
+    with step as batch:
+        train(batch * data.rng.random())
+"""
+
+
+def test_generators_shared_with_the_dataset_are_restored(tmp_path: Path) -> None:
+    """The survivor reuses its batch, so both generators must continue from where that batch left them."""
+    script = tmp_path / "train.py"
+    script.write_text(SETUP + AUGMENTED)
+    job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=KILL)
+    assert_identical(run_job(tmp_path / "baseline", [str(script)], ranks=2), job)
+    assert not re.search("carries state|cannot check", job.worker_log())
 
 
 def test_warning_names_each_value_and_the_incident_is_inexact(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -19,11 +19,17 @@ from keepstep.trainer.adapters.tensors import version
 
 
 class Served:
-    """One batch of the step under way. `rng`: the random state that its block starts from."""
+    """One batch of the step under way. `rng`: the random state that its block starts from.
 
-    def __init__(self, batch: Any, rng: dict[str, Any]) -> None:
+    `generator_states` pairs each other generator that the fetch may have used with its state afterwards.
+    """
+
+    def __init__(
+        self, batch: Any, rng: dict[str, Any], generator_states: Sequence[tuple[Any, Any]] = ()
+    ) -> None:
         self.batch = batch
         self.rng = rng
+        self.generator_states = generator_states
         self._leaves = _leaves(batch, [])  # held: a new object may get the id of one that is gone
         self._versions = _versions(self._leaves)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 
@@ -13,11 +13,13 @@ class DataCursor(ABC):
     Attributes:
         communicates: `next_batch` and `deliver` may run collectives, so all ranks must call them together.
         replayable: A retried step can reuse the fetched batches instead of restoring the position.
+        generators: The random generators whose state is part of the position.
     """
 
     loader: Any
     communicates = False
     replayable = True
+    generators: Sequence[Any] = ()
 
     @abstractmethod
     def next_batch(self) -> Any:

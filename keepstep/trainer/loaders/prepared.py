@@ -45,6 +45,7 @@ class PreparedCursor(DataCursor):
         self._utils = sys.modules["accelerate.utils"]
         self._epochs = epochs
         self._inner = inner
+        self.generators = inner.generators
         self._first_epoch = loader.iteration
         self._group_size = 1
         self._epoch = self._index = self._served = 0

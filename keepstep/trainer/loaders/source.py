@@ -23,6 +23,7 @@ from keepstep.trainer.loaders.components import (
     is_stateful,
     is_torch_loader,
 )
+from keepstep.trainer.loaders.generators import with_pipeline_generators
 
 MAX_STATE_BYTES = 16 << 20  # saved states are part of each step's per-rank state
 
@@ -41,13 +42,14 @@ class Source:
     Attributes:
         replay_reason: Why a position within an epoch cannot be saved, or an empty string.
         stateful: The objects whose `load_state_dict` may be called.
+        generators: The random generators that the pipeline holds.
     """
 
     def __init__(self, loader: Any, log: Callable[[str], None]) -> None:
         self._loader = loader
         self._log = log
         self.components = components(loader)
-        self._generators = own_generators(loader, self.components)
+        self.generators = with_pipeline_generators(own_generators(loader, self.components), loader)
         self._is_torchdata = is_instance(loader, "torchdata", "StatefulDataLoader")
         uses_dataset = is_torch_loader(loader) and (self._is_torchdata or not is_stateful(loader))
         root = loader.dataset if uses_dataset else loader
@@ -163,11 +165,11 @@ class Source:
 
     def generator_state(self) -> bytes:
         """Return the state of the random generators that the components hold."""
-        return rng.capture_each(self._generators)
+        return rng.capture_each(self.generators)
 
     def load_generator_state(self, state: bytes) -> None:
         """Load a result of `generator_state`."""
-        rng.restore_each(state, self._generators)
+        rng.restore_each(state, self.generators)
 
     def _save(self, holder: Any) -> bytes | None:
         try:

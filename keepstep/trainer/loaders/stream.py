@@ -51,6 +51,7 @@ class StreamCursor(DataCursor):
         self.epochs = epochs
         self.epoch = self.batch = self._served = 0
         self.source = Source(loader, log)
+        self.generators = self.source.generators
         # A wrapped Accelerate loader sets end_of_dataloader as a side effect of fetching.
         self.replayable = not any(map(is_prepared, self.source.components))
         self._log, self._on_inexact = log, on_inexact

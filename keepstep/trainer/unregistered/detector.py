@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import random
 import re
-import sys
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from types import CodeType, FrameType
 from typing import Any
@@ -14,12 +13,15 @@ from typing import Any
 import torch
 
 from keepstep.trainer.adapters.protected import Protected
+from keepstep.trainer.loaders.components import is_map_loader
+from keepstep.trainer.loaders.generators import PipelineGenerators, base_loader
 from keepstep.trainer.unregistered import objects
 from keepstep.trainer.unregistered.dataflow import Dataflow, Sources
 from keepstep.trainer.unregistered.objects import Path
 
 CLOCKS = (time.time, time.monotonic, time.perf_counter)
 IMPLICIT_METHODS = ("forward", "__call__", "__next__", "__getitem__", "__enter__", "__exit__")
+LOADER_GENERATOR_FIX = "In the data pipeline, draw from the global torch, random or numpy generator, or seed it from the sample's index."
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +37,16 @@ class Suspect:
 class Detector:
     """Compares snapshots of the loop that runs in `frame` or in one of its callers.
 
+    Args:
+        restored: The random generators that are restored with the loader's position.
+
     Raises:
         LookupError: If the loop's source is not available.
     """
 
-    def __init__(self, frame: FrameType | None, protected: Protected, loader: Any) -> None:
+    def __init__(
+        self, frame: FrameType | None, protected: Protected, loader: Any, restored: Sequence[Any] = ()
+    ) -> None:
         sources = Sources()
         while frame and not sources.loop(frame):
             frame = frame.f_back
@@ -47,10 +54,12 @@ class Detector:
             raise LookupError("the training loop's source was not found")
         self._code = frame.f_code
         self._location = f"{frame.f_code.co_filename}:{loop.lineno}"
-        self._protected, self._loader = protected, loader
+        self._protected, self._loader, self._restored = protected, loader, restored
+        self._loader_generators: dict[str, tuple[Any, Any]] = {}
         self._walker = objects.Walker(frame.f_globals.get("__name__", "").partition(".")[0])
         clocks = {name for name, value in objects.variables(frame).items() if id(value) in map(id, CLOCKS)}
         self._flow = Dataflow(loop, self._functions(frame), sources, clocks)
+        self._walker.assigned = self._flow.assigned
         self._previous: dict[Path, tuple[str, Any]] = {}
         self._snapshots = 0
         self._reported: set[str] = set()
@@ -75,9 +84,16 @@ class Detector:
 
     def _registered(self) -> set[int]:
         protected, loader = self._protected, self._loader
-        roots = [*protected.optimizers.values(), *protected.others.values(), *protected.per_rank.values()]
-        roots += [torch.default_generator, *torch.cuda.default_generators, vars(random)["_inst"]]
-        roots.append(getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None))
+        roots = [*protected.optimizers.values(), *objects.global_generators(), *self._restored]
+        saved = {}
+        for value in (*protected.others.values(), *protected.per_rank.values()):
+            names = None if isinstance(value, torch.nn.Module) else self._walker.saved_attributes(value)
+            if names is None:
+                roots.append(value)
+            else:
+                saved[id(value)] = names
+                roots += [one for name, one in objects.attributes(value).items() if name in names]
+        self._walker.saved = saved
         tensors = list(protected.whole_tensors().values())
         tensors += [one.grad for one in tensors if one.is_leaf and one.grad is not None]
         for value in protected.per_rank.values():
@@ -109,7 +125,9 @@ class Detector:
         current = {}
         covered = {id(one) for module in self._protected.modules.values() for one in module.modules()}
         for path, value in self._walker.walk(objects.variables(frame), skip):
-            if id(value) not in covered and (token := objects.fingerprint(value, registered)):
+            if id(value) not in covered and (
+                token := objects.fingerprint(value, registered, sample=".data" in flow.live)
+            ):
                 current[path] = token
                 if token[0] == "module":
                     covered.update(map(id, value.modules()))
@@ -123,10 +141,35 @@ class Detector:
                 and (suspect.affects_training or suspect.name not in found)
             ):
                 found[suspect.name] = suspect
+        for name in set(self._unrestored_generators()) - self._reported:
+            found[name] = Suspect(name, self._location, LOADER_GENERATOR_FIX, affects_training=True)
         self._previous = current
         self._snapshots += 1
         self._reported.update(found)
         return list(found.values())
+
+    def _unrestored_generators(self) -> list[str]:
+        """Name the generators of a map-style loader that its worker processes use, or that it created late.
+
+        A stream needs no such check, because its batches are verified after a restore.
+        """
+        loader = base_loader(self._loader)
+        if not is_map_loader(loader):
+            return []
+        pipeline = PipelineGenerators(loader)
+        if loader.num_workers > 0:
+            return pipeline.drawn_from()
+        before, restored = self._loader_generators, set(map(id, self._restored))
+        self._loader_generators = {
+            name: (one, objects.fingerprint(one, set()))
+            for name, one in pipeline.found.items()
+            if id(one) not in restored
+        }
+        return [
+            name
+            for name, (one, token) in self._loader_generators.items()
+            if name in before and before[name][0] is one and before[name][1] != token
+        ]
 
     def _classify(self, path: Path, kind: str) -> Suspect | None:
         flow, keys = self._flow, path.keys
@@ -141,7 +184,7 @@ class Detector:
         if not lineage & flow.live or (kind == "scalar" and not is_item and not lineage & flow.assigned):
             return None  # changed by a thread or a signal handler
         used = keys & flow.live or (lineage if is_item or kind == "tensor" else keys)
-        affects = any(map(flow.affects_training, used))
+        affects = path.text in self._walker.read_by_library or any(map(flow.affects_training, used))
         timed = (keys | {f"{key}[]" for key in keys}) & flow.timers
         if (timed and kind in ("scalar", "container")) or (
             not affects and lineage & (flow.possible_timers | flow.logged)
@@ -163,7 +206,8 @@ def _fix(name: str, kind: str) -> str:
     if "." in name:
         return (
             "Register its owner with run.protect(per_rank={...}), and include it in the owner's state_dict() and "
-            "load_state_dict(). In a registered module, use a buffer or get_extra_state()."
+            "load_state_dict(). In a registered module, use a buffer or get_extra_state(). "
+            "Or compute it from step.number."
         )
     return (
         f"Keep it in a dict: state = {{{name!r}: {name}}}; run.protect(per_rank={{'state': state}}). "

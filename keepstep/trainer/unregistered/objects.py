@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import inspect
 import io
 import os
+import random
 import re
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
-from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinMethodType,
+    CodeType,
+    FrameType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, NamedTuple
 
-from torch import Generator, Tensor, nn, strided
+from torch import Generator, Tensor, cuda, default_generator, nn, strided
 from torch.jit import ScriptModule
 from torch.optim import Optimizer
 
@@ -29,6 +41,9 @@ CONTAINERS = (dict, list, tuple, deque, set)
 INSTRUMENTS = re.compile(r"(timer|clock)s?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
+_DYNAMIC_ACCESS = frozenset(
+    ("__dict__", "__getstate__", "__slots__", "vars", "getattr", "setattr", "asdict", "fields", "pickle")
+)
 
 
 class Path(NamedTuple):
@@ -64,6 +79,41 @@ def attributes(value: Any) -> dict[str, Any]:
         return (
             {name: getattr(value, name, None) for name in slots} if hasattr(type(value), "__slots__") else {}
         )
+
+
+def global_generators() -> list[Any]:
+    """Return the default generators of torch, `random` and numpy, which every record holds."""
+    numpy_default = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
+    return [default_generator, *cuda.default_generators, vars(random)["_inst"], numpy_default]
+
+
+def bound_values(value: Any) -> dict[str, Any]:
+    """Return the receiver, arguments or defaults that a callable carries, by the suffix that reaches them."""
+    if isinstance(value, FunctionType):
+        return {".__defaults__": value.__defaults__} if value.__defaults__ else {}
+    if isinstance(value, functools.partial):
+        return {".func": value.func, ".args": value.args, ".keywords": value.keywords}
+    is_method = isinstance(value, MethodType | BuiltinMethodType | MethodWrapperType)
+    owner = getattr(value, "__self__", None) if is_method or "cython" in type(value).__name__ else None
+    return {} if owner is None or issubclass(type(owner), ModuleType | type) else {".__self__": owner}
+
+
+def outer_variables(function: FunctionType) -> dict[str, Any]:
+    """Return the globals and closure variables that a function uses."""
+    namespace = function.__globals__
+    used = {name: namespace[name] for name in _names(function.__code__) if name in namespace}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            used[name] = cell.cell_contents
+        except ValueError:  # not assigned yet
+            continue
+    return used
+
+
+def _names(code: CodeType) -> list[str]:
+    """Return the global and attribute names in a function, including its comprehensions and inner functions."""
+    inner = (name for one in code.co_consts if isinstance(one, CodeType) for name in _names(one))
+    return [*code.co_names, *inner]
 
 
 def is_proxy(kind: type) -> bool:
@@ -103,8 +153,11 @@ def owned_ids(roots: Iterable[Any]) -> set[int]:
     return found
 
 
-def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
-    """Return the value's kind and a token that changes with it, or None if it has no state of its own."""
+def fingerprint(value: Any, registered: set[int], *, sample: bool = False) -> tuple[str, Any] | None:
+    """Return the value's kind and a token that changes with it, or None if it has no state of its own.
+
+    With `sample`, a few values of a bare tensor are read too, which waits for its device.
+    """
     numpy = sys.modules.get("numpy")
     if isinstance(value, SCALARS) or (numpy and isinstance(value, numpy.generic)):
         return "scalar", (len(value), value[:256]) if isinstance(value, str | bytes) else repr(value)
@@ -114,6 +167,7 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
             id(value),
             storage_address(value),
             version,
+            _sample(value) if sample else "",
         )
     if numpy and type(value) is numpy.ndarray:
         return "tensor", hash(value.flat[:: value.size // 256 + 1].tobytes())
@@ -121,7 +175,11 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
         tensors = [*islice(value.parameters(), MAX_ITEMS), *islice(value.buffers(), MAX_ITEMS)]
         if any(storage_address(one) in registered for one in tensors):
             return None
-        return "module", {id(one): (one._version, _sample(one)) for one in tensors if not one.is_inference()}
+        return "module", {
+            id(one): (one._version, _sample(one) if isinstance(one, nn.Parameter) else "")
+            for one in tensors
+            if not one.is_inference()
+        }
     if isinstance(value, Generator):
         return "generator", bytes(value.get_state().tolist())
     if rng.is_generator(value):
@@ -137,7 +195,7 @@ def fingerprint(value: Any, registered: set[int]) -> tuple[str, Any] | None:
 
 def _sample(tensor: Tensor) -> str:
     """Read a few values of a weight, because writes through `.data` do not change its version."""
-    plain = type(tensor) is nn.Parameter and tensor.layout is strided and not tensor.is_meta
+    plain = type(tensor) in (nn.Parameter, Tensor) and tensor.layout is strided and not tensor.is_meta
     if not (plain and tensor.is_contiguous() and tensor.untyped_storage().nbytes()):
         return ""
     return repr(tensor.detach().view(-1)[:8].tolist())
@@ -151,11 +209,20 @@ def differs(before: tuple[str, Any], after: tuple[str, Any]) -> bool:
 
 
 class Walker:
-    """Visits user objects breadth first. `package` is user code even if it is installed."""
+    """Visits user objects breadth first. `package` is user code even if it is installed.
+
+    Attributes:
+        assigned: The loop's assigned keys. Only such attributes of a library's modules are visited.
+        read_by_library: The paths of those attributes.
+        saved: The attributes that a registered object saves, by its ID. They are not visited.
+    """
 
     def __init__(self, package: str) -> None:
         self._user_modules = {"__main__": True}
         self._package = package
+        self.assigned: Collection[str] = ()
+        self.read_by_library: set[str] = set()
+        self.saved: Mapping[int, Collection[str]] = {}
 
     def is_user_code(self, module: str) -> bool:
         if module not in self._user_modules:
@@ -178,6 +245,20 @@ class Walker:
         if isinstance(value, nn.Module) and not isinstance(value, ScriptModule):
             for hook in (*value._forward_pre_hooks.values(), *value._forward_hooks.values()):
                 yield from (("forward", one) for one in self.unwrap(hook))
+
+    def saved_attributes(self, value: Any) -> set[str] | None:
+        """Return the names that the user's `state_dict` and `load_state_dict` use, or None if that is unknown."""
+        methods = list(self.methods(value))
+        pending = ["state_dict", "load_state_dict"]
+        bases = (base for base in type(value).__mro__ if not self.is_user_code(base.__module__))
+        if not set(pending) <= dict(methods).keys() or any("state_dict" in vars(base) for base in bases):
+            return None
+        for name in pending:
+            for function in (one for key, one in methods if key == name):
+                if any(map(self.unwrap, outer_variables(function).values())):
+                    return None  # a helper function may save any attribute
+                pending += set(_names(function.__code__)).difference(pending)
+        return None if _DYNAMIC_ACCESS.intersection(pending) else set(pending)
 
     def unwrap(self, value: Any) -> list[FunctionType]:
         """Return the user function behind a method or a decorator, if there is one."""
@@ -217,14 +298,13 @@ class Walker:
             if id(function) in expanded:
                 continue
             expanded.add(id(function))
-            code, namespace = function.__code__, function.__globals__
-            used = {name: namespace[name] for name in code.co_names if name in namespace}
-            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-                try:
-                    used[name] = cell.cell_contents
-                except ValueError:  # not assigned yet
-                    continue
-            yield from ((Path(name, frozenset({name})), one) for name, one in used.items())
+            yield from (
+                (Path(name, frozenset({name})), one) for name, one in outer_variables(function).items()
+            )
+        if self.unwrap(value) or not isinstance(value, FunctionType):
+            for suffix, bound in bound_values(value).items():
+                if suffix != ".__self__" or isinstance(bound, Iterator) or rng.is_generator(bound):
+                    yield path.child(suffix, *path.keys), bound
         members: dict[str, Any] = {}
         if isinstance(value, ModuleType | type):
             if self.is_user_code(value.__module__ if isinstance(value, type) else value.__name__):
@@ -233,10 +313,15 @@ class Walker:
             members = dict(value._modules.items())
             if self.is_user_code(kind.__module__) and kind.get_extra_state is nn.Module.get_extra_state:
                 members |= {name: one for name, one in vars(value).items() if name not in _MODULE_INTERNALS}
+            elif kind.get_extra_state is nn.Module.get_extra_state:
+                for name, one in attributes(value).items():
+                    if f".{name}" in self.assigned and name not in _MODULE_INTERNALS:
+                        members[name] = one
+                        self.read_by_library.add(f"{path.text}.{name}")
         elif self.is_user_code(kind.__module__) or kind in (SimpleNamespace, argparse.Namespace):
             members = attributes(value)
         elif not kind.__module__.startswith("keepstep."):
             members = {name: one for name, one in attributes(value).items() if rng.is_generator(one)}
         for name, member in members.items():
-            if not name.startswith("__"):
+            if not name.startswith("__") and name not in self.saved.get(id(value), ()):
                 yield path.child(f"[{name}]" if name.isdecimal() else f".{name}", f".{name}"), member

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keepstep.trainer.loaders.generators import PipelineGenerators
 from keepstep.trainer.unregistered.detector import Detector, Suspect
 
 if TYPE_CHECKING:
@@ -23,12 +24,15 @@ MAX_WARNINGS = 10  # per check
 def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> Iterator[Step]:
     """Yield `steps`, checking the caller's loop in the first iterations, at powers of two, and after recoveries."""
     detector: Detector | None = None
+    restored = list(
+        PipelineGenerators(loader).found.values()
+    )  # as the cursor found them, before the first batch
     iteration, generation, enabled = 0, -1, True
     for step in steps:
         due = iteration < FIRST_ITERATIONS or iteration.bit_count() == 1
         if enabled and (due or generation != session.generation_number):
             try:
-                detector = detector or Detector(sys._getframe(1), session.protected, loader)
+                detector = detector or Detector(sys._getframe(1), session.protected, loader, restored)
                 if not session.rehearsing:
                     generation = session.generation_number
                     _report(session, detector.check(sys._getframe(1)))

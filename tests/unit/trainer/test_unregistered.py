@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import runpy
 import textwrap
 from pathlib import Path
@@ -10,13 +11,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from torch.utils.data import DataLoader
 
 from keepstep.trainer.adapters.protected import Protected
 from keepstep.trainer.step import Step
 from keepstep.trainer.unregistered.watch import watch_unregistered
 
 PRELUDE = """
-import collections, copy, dataclasses, io, itertools, random, time, weakref
+import collections, copy, dataclasses, functools, io, itertools, random, time, weakref
 import numpy as np, torch
 from tqdm import tqdm
 
@@ -53,6 +55,14 @@ class Curriculum:
 class Saved(Meter):
     def state_dict(self): return vars(self)
     def load_state_dict(self, state): vars(self).update(state)
+
+class PartlySaved:
+    def __init__(self): self.rng, self.seen, self.scale, self.rate = random.Random(), 0, 1.0, 1.0
+    def state_dict(self): return {"seen": self.seen}
+    def load_state_dict(self, state): self.advance(state["seen"] - self.seen)
+    def advance(self, count):
+        self.seen += count
+        self.rate = 1 / self.seen
 
 class Lazy:
     def __getattr__(self, name): raise SystemExit(name)
@@ -153,11 +163,25 @@ CASES = {
         "s['n'] += 1; h.append(g.random()); m.update(1); train(s['n'] + m.total)",
         {},
     ),
+    "hidden generators": (
+        "a, b = np.random.default_rng().random, functools.partial(torch.rand, 1, generator=torch.Generator())\n"
+        "def c(rng=random.Random()): return rng.random()",
+        "train(a() + b() + c())",
+        {"a.__self__": True, "b.keywords['generator']": True, "c.__defaults__[0]": True},
+    ),
+    "default generator's method": ("draw = random.random", "train(draw())", {}),
+    "dict updated through .data": ("ema = {'w': torch.ones(2)}", "train()\nfor k in ema: ema[k].data.mul_(0.9)", {"ema": True}),
+    "attribute of a library module": ("", "model.drop.p *= 0.9; train()", {"model.drop.p": True}),
+    "incomplete state_dict": (
+        "t = PartlySaved(); protected.add(t=t)",
+        "train(t.rng.random() * t.scale * t.rate); t.advance(1); t.scale *= 0.9",
+        {"t.rng": True, "t.scale": True},
+    ),
     "proxies": ("lazy = Lazy(); dead = weakref.proxy(Meter()); n = 0", "n += 1; train(n)", {"n": True}),
 }  # fmt: skip
 
 
-def run_script(folder: Path, text: str) -> tuple[dict[str, bool], Any]:
+def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, bool], Any]:
     messages: list[str] = []
     session: Any = SimpleNamespace(
         protected=Protected(), rehearsing=False, generation_number=0, rank=0, messages=messages,
@@ -170,9 +194,10 @@ def run_script(folder: Path, text: str) -> tuple[dict[str, bool], Any]:
     script.write_text(PRELUDE + text)
     steps: Any = (Step(None, number=i // 2, micro=i % 2, index=i, batch=None) for i in range(17))
     names = {
-        "steps": watch_unregistered(steps, session, None),
+        "steps": watch_unregistered(steps, session, loader),
         "protected": session.protected,
         "session": session,
+        "loader": loader,
     }
     runpy.run_path(str(script), names, "__main__")
     found = map(json.loads, report.read_text().splitlines())
@@ -196,6 +221,31 @@ def test_enumerate_index_is_found_through_a_wrapper(tmp_path: Path) -> None:
     found, session = run_script(tmp_path, "for i, step in enumerate(tqdm(steps)):\n    train(i + step.index)")
     assert found == {"i": True}
     assert "step.index" in session.messages[0]
+
+
+class Collator:
+    def __init__(self, rng: random.Random | None) -> None:
+        self.rng = rng
+
+    def __call__(self, rows: Any) -> float:
+        self.rng = self.rng or make_rng()
+        return self.rng.random()
+
+
+def make_rng() -> random.Random:
+    return random.Random(0)
+
+
+@pytest.mark.parametrize(
+    ("workers", "lazy", "reported"), [(0, False, False), (0, True, True), (2, False, True)]
+)
+def test_loader_generator_is_reported_unless_restored(
+    workers: int, lazy: bool, reported: bool, tmp_path: Path
+) -> None:
+    rows: Any = [0]
+    loader = DataLoader(rows, num_workers=workers, collate_fn=Collator(None if lazy else make_rng()))
+    found, _ = run_script(tmp_path, "for step in steps:\n    train(loader.collate_fn([]))", loader)
+    assert found == ({"loader.collate_fn.rng": True} if reported else {})
 
 
 def test_late_change_is_found_after_a_recovery(tmp_path: Path) -> None:
