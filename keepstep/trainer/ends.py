@@ -22,6 +22,7 @@ from keepstep.trainer.exit_status import leave_status
 from keepstep.trainer.groups import Place
 from keepstep.trainer.nccl import NcclFabric
 from keepstep.trainer.session import Released
+from keepstep.trainer.timeouts import timeout_s
 from keepstep.wire.signals import STACKS_SIGNAL
 
 if TYPE_CHECKING:
@@ -185,6 +186,9 @@ class Ends:
         # gloo's threads must not outlive the interpreter's teardown.
         with session.lock:
             fabric = session.fabric
+        if isinstance(fabric, NcclFabric) and session.closed_gates and session.store is not None:
+            limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
+            fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
         if fabric is not None:
             fabric.cut()
             fabric.wait_aborted()

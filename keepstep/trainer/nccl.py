@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep.errors import ProtectionError
 from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.cuda.work import DeviceWork
 from keepstep.trainer.gloo import BACKEND, OPERATION_TIMEOUT, GlooFabric
@@ -37,6 +38,8 @@ SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 POLL_S = 0.0001
 # An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
 ABORT_DELAY_S = 0.05
+EXIT_POLL_S = 0.25
+_EXITED_RANKS = "exited-ranks"
 
 
 class NcclFabric(GlooFabric):
@@ -48,6 +51,7 @@ class NcclFabric(GlooFabric):
         self.stream: Any = None  # the training stream, once a commit barrier has shown it
         self.groups: list[NcclGroup] = []
         self.failure = ""  # the first error of any communicator
+        self.may_hold_unsent_data = False  # an operation was launched since the last barrier
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.on_device_error: Callable[[Exception], None] = lambda error: None
@@ -120,9 +124,23 @@ class NcclFabric(GlooFabric):
                 if isinstance(work, DeviceWork):
                     work.block_stream()
             self.wait_for_event(self.stream.record_event())
+            self.may_hold_unsent_data = False  # a barrier follows, which the receivers must reach too
         except RuntimeError as error:
             self.fail(error)
             raise
+
+    def wait_for_peers_to_exit(self, store: dist.Store, world_size: int, timeout_s: float) -> None:
+        """Delay the abort at exit: a send can complete before its data has left, and an abort discards that data.
+
+        `ncclCommFinalize` would flush it, but PyTorch cannot interrupt that call if a peer has died.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        with contextlib.suppress(ProtectionError, TimeoutError):
+            exited = store.add(_EXITED_RANKS, 1)
+            while self.may_hold_unsent_data and exited < world_size and time.monotonic() < deadline_s:
+                if self.aborting.wait(EXIT_POLL_S) or self.failure:
+                    return
+                exited = store.add(_EXITED_RANKS, 0)
 
     # ---- aborting -------------------------------------------------------------------------------
 

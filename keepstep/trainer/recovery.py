@@ -36,6 +36,7 @@ from keepstep.errors import KeepstepError, ProtectionError, UsageError
 from keepstep.trainer import buckets, timeouts
 from keepstep.trainer.adapters import resets
 from keepstep.trainer.adapters.wrappers import with_built
+from keepstep.trainer.cuda.eager_setup import EagerSetup
 from keepstep.trainer.cuda.monitor import monitored_fabric
 from keepstep.trainer.gloo import GlooFabric
 from keepstep.trainer.nccl import NcclFabric
@@ -179,6 +180,7 @@ class Recovery:
         self._receive = receive
         self._serve = serve
         self._connect_s = 0.0
+        self._eager_setup = EagerSetup(session)
         self.in_step = False  # whether a step was begun that is served again now
 
     def run(self) -> Outcome:
@@ -245,6 +247,7 @@ class Recovery:
             session.fabric.cut()
             session.fabric.wait_aborted()
         session.groups.drain()
+        self._eager_setup.remember()
         session.groups.detach()
         if session.fabric is not None:
             session.fabric.release()
@@ -254,6 +257,7 @@ class Recovery:
         open_fabric(session, generation)
         assert session.store is not None
         buckets.tell_layouts(session.store)
+        self._eager_setup.publish(session.store)
         if self._replicas is not None:
             self._replicas.before_rendezvous(session.store)
         meet(session, generation)
@@ -263,6 +267,7 @@ class Recovery:
         if session.worker in generation.ranks:  # a donor only lends its state
             for group in session.groups:
                 connect_group(session, group)
+            self._eager_setup.create_communicators(session.store)
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ import torch.distributed as dist
 from torch.distributed import batch_isend_irecv
 
 import keepstep
+from keepstep.trainer.cuda.group import NcclGroup
 from tests.cuda.lane import Lane
 
 pytestmark = pytest.mark.timeout(300)
@@ -79,3 +82,56 @@ def selects_its_gpu_unprotected() -> None:
 
 def test_device_is_selected_without_the_launcher(lane: Lane) -> None:
     lane.spawn(selects_its_gpu_unprotected)
+
+
+def two_of_three_ranks_exchange() -> None:
+    """PyTorch allows this once all ranks have used the group, which a recovery must not undo."""
+    run = keepstep.init("auto")
+    dist.barrier(device_ids=[run.device.index])
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1, device=run.device)
+    model = torch.nn.parallel.DistributedDataParallel(model, process_group=dist.new_group())
+    optimizer = torch.optim.SGD(model.parameters())
+    run.protect(model=model, optimizer=optimizer)
+    for step in run.steps(until=8):
+        with step:
+            own, other = (torch.full((1,), run.rank + 1.0, device=run.device) for _ in range(2))
+            if run.rank < 2:
+                peer = 1 - run.rank
+                exchange = [dist.P2POp(dist.isend, own, peer), dist.P2POp(dist.irecv, other, peer)]
+                for work in batch_isend_irecv(exchange):
+                    work.wait()
+            loss = model(other).square().sum()
+            loss.backward()
+            run.report(loss=loss.item())
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def test_batched_sends_between_some_ranks_of_a_group(lane: Lane) -> None:
+    lane.assert_recovers(two_of_three_ranks_exchange, "rank=1,step=5,at=backward", ranks=3)
+
+
+def sends_after_the_loop() -> None:
+    run = keepstep.init("auto")
+    model = torch.nn.Linear(1, 1, device=run.device)
+    optimizer = torch.optim.SGD(model.parameters())
+    run.protect(model=model, optimizer=optimizer)
+    for step in run.steps(until=1):
+        with step:
+            optimizer.step()
+    dist.broadcast(torch.ones(1, device=run.device), src=1)
+    dist.destroy_process_group()
+    aborted = Path(os.environ["KEEPSTEP_RUN_DIR"], "aborted")
+    if run.rank == 1:
+        abort = NcclGroup.abort
+        NcclGroup.abort = lambda group: (aborted.touch(), abort(group))
+    else:
+        time.sleep(2)
+        assert not aborted.exists()
+
+
+def test_sender_keeps_its_communicator_until_its_peers_exit(lane: Lane) -> None:
+    """A real send can complete before its data has left the node, and an abort discards that data."""
+    job = lane.run(sends_after_the_loop)
+    assert job.status == 0 and (job.run_dir / "aborted").exists(), job.output

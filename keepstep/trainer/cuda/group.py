@@ -49,6 +49,7 @@ class NcclGroup:
         self._fabric, self._group, self._store = fabric, group, store
         self.backend = backend
         self.in_rendezvous = self.connecting = False
+        self.has_batched_sends = False
         self._connected: set[str] = set()
         self._launching = threading.Lock()
         self._batch: list[_Call] | None = None
@@ -59,10 +60,17 @@ class NcclGroup:
     def barrier(self, opts: Any = None) -> Any:
         """A gloo barrier. If it names a GPU, it first waits for the current stream, as NCCL's does."""
         if opts is not None and opts.device_ids:
+            self.create_communicator()  # scripts rely on this before batched sends between some ranks
             self._fabric.synchronize(())
         on_cpu = dist.BarrierOptions()
         on_cpu.device = torch.device("cpu")
         return self._group.barrier(on_cpu)
+
+    def create_communicator(self) -> None:
+        """Create the communicator of all ranks, if necessary. Raises RuntimeError on a failure or an abort."""
+        if "communicator" not in self._connected:
+            token = torch.zeros(1, dtype=torch.float32, device=self._fabric.device)
+            self._collective("allreduce", [token], dist.AllreduceOptions()).wait()
 
     def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
         tensor = first_tensor(arguments)
@@ -114,6 +122,9 @@ class NcclGroup:
             self._batch = None
 
     def _launch(self, calls: list[_Call], *, grouped: bool) -> None:
+        self._fabric.may_hold_unsent_data = True
+        if grouped and any(call.name in ("send", "recv") for call in calls):
+            self.has_batched_sends = True
         needed = {one for call in calls for one in self._connections(call, grouped)}
         if new := [one for one in needed if one[0] not in self._connected]:
             self._rendezvous(new)
