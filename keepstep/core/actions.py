@@ -176,9 +176,14 @@ class DropAgent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Release:
-    """Tell workers that all ranks have finished: leave the loop, do not wait for anybody."""
+    """Tell workers that all ranks have finished: leave the loop, do not wait for anybody.
+
+    `abort`: also abort their process groups. Without it they leave only when they would wait at the commit barrier
+    or for a recovery, so a checkpoint in progress is not disturbed.
+    """
 
     workers: tuple[int, ...]
+    abort: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,8 @@ def pursue_end(state: JobState, now_s: float) -> None:
     if (stopping := state.stopping) is not None:
         if now_s >= stopping.until_s or not state.members.alive():
             state.end(stopping.exit_code, stopping.reason, now_s, by=stopping.by)
+        else:
+            _release_survivors(state)
         return
     ending = state.ending
     assert ending is not None
@@ -29,6 +31,16 @@ def pursue_end(state: JobState, now_s: float) -> None:
         state.end(code, ending.reason, now_s, by=ending.by)
     elif now_s >= ending.until_s or (awaited is None and _others_have_decided(state)):
         state.end(ending.exit_code, ending.reason, now_s, by=ending.by)
+
+
+def _release_survivors(state: JobState) -> None:
+    """A stopping job replaces no rank: once one has exited, the others must not wait for it until SIGKILL."""
+    if state.newest is None or state.restarting:
+        return
+    ranks = [state.members.workers[number] for number in state.newest.ranks]
+    survivors = tuple(worker.number for worker in ranks if worker.alive and not worker.released)
+    if survivors and not all(worker.alive for worker in ranks):
+        state.release(survivors, abort=False)
 
 
 def _others_have_decided(state: JobState) -> bool:

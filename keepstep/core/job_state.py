@@ -311,10 +311,10 @@ class JobState:
             worker.standing = Standing.ENDING
             self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal))
 
-    def release(self, workers: tuple[int, ...]) -> None:
+    def release(self, workers: tuple[int, ...], *, abort: bool = True) -> None:
         for number in workers:
             self.members.workers[number].released = True
-        self.actions.append(Release(workers=workers))
+        self.actions.append(Release(workers=workers, abort=abort))
 
     def stand_by(self, worker: Worker) -> None:
         """Tell a parked spare to build, as a rank that is never 0 where there is another."""

@@ -179,7 +179,7 @@ class Gate:
         groups = session.groups
         session.page.enter(Phase.GATE)
         if session.node_gate is not None:
-            value = session.node_gate.reduce(pending, lambda: groups.poisoned)
+            value = session.node_gate.reduce(pending, lambda: groups.poisoned or session.released)
             if session.faults.ordered:
                 session.faults.miss_gate()
             return None if groups.poisoned else value

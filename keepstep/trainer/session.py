@@ -106,6 +106,7 @@ class Session:
         self.plan: Generation | None = None  # announced ahead, and names this spare
         self.lender = Lender(self)
         self.released = False
+        self._abort_requested = False
         self._past_barriers = False
         self.rehearsing = False
         self.script_reads_live = False
@@ -358,9 +359,10 @@ class Session:
             case CheckSpare():
                 if not self.joined:
                     self.spare_check.again()
-            case Release():
+            case Release(abort=abort):
                 with self.lock:
                     self.released = True
+                    self._abort_requested |= abort
                     self._abort_if_released()
                     self.lock.notify_all()
             case Fenced(reason=reason):
@@ -440,7 +442,7 @@ class Session:
 
     def _abort_if_released(self) -> None:
         """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
-        if self.released and not self._past_barriers:
+        if self._abort_requested and not self._past_barriers:
             self.cut("every rank has finished")
 
     def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:

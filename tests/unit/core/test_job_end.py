@@ -153,6 +153,14 @@ def test_a_stop_asks_everybody_to_end_and_waits(signal: str, code: int) -> None:
     assert of(EndJob, job.past)[0].exit_code == code
 
 
+def test_a_stopping_job_releases_the_survivors_once_without_aborting_their_groups() -> None:
+    job = training()
+    job.tell(StopRequested(signal="SIGTERM"))
+    assert not of(Release, job.die(3)), "no rank waits for a spare"
+    assert of(Release, job.die(1, status=0)) == [Release(workers=(0, 2), abort=False)]
+    assert not of(Release, job.die(2, status=0))
+
+
 def test_a_second_stop_is_at_once() -> None:
     job = training()
     job.tell(StopRequested(signal="SIGINT"))
