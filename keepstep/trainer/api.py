@@ -48,6 +48,10 @@ SPAWNED = (
     "keepstep.init() in a process that multiprocessing has started (a DataLoader's worker, by `spawn`), which goes through the "
     "script once more: put what trains under `if __name__ == '__main__':`."
 )
+ALREADY_INITIALIZED = (
+    "torch.distributed is already initialized: call keepstep.init() instead of dist.init_process_group(), "
+    "and before any library that makes that call, such as Accelerate."
+)
 GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto") or backend="cpu:gloo,cuda:nccl"'
 LATE_REPORT = (
     "run.report() after optimizer.step(): a rank that died in between would leave no line. Report before it."
@@ -109,6 +113,8 @@ def _init_protected(
         "keepstep"
     )  # compiled code calls our groups and hooks, and would compile them
     session.ends = Ends(session)
+    if dist.is_initialized():
+        raise UsageError(ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
         setup_s = math.ceil(timeout_s(session, "communicator"))

@@ -284,3 +284,11 @@ def test_an_exception_inside_keepstep_is_not_blamed_on_the_script(tmp_path: Path
     [end] = job.ledger("end")
     assert (job.status, end["by"]) == (1, "keepstep"), job.output
     assert "Keepstep failed in rank 0" in end["reason"] and "the script failed" not in job.output
+
+
+def test_init_after_init_process_group_is_a_usage_error_with_its_line(tmp_path: Path) -> None:
+    source = "import torch.distributed as dist, keepstep\ndist.init_process_group('gloo')\nkeepstep.init()\n"
+    job = launch(tmp_path, source, ranks=1)
+    [end] = job.ledger("end")
+    assert (job.status, end["by"]) == (2, "usage"), job.output
+    assert "script.py:3: torch.distributed is already initialized" in end["reason"]
