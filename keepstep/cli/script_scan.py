@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import ast
 import warnings
+from collections.abc import Iterable
 from pathlib import Path
 
 MAX_SCRIPT_BYTES = 4 << 20
 
 
 def calls_init(script: Path) -> bool:
-    """False also if the file cannot be read or parsed."""
+    """False also if the file cannot be read or parsed, or may call `init_process_group` instead."""
     try:
         if not script.is_file() or script.stat().st_size > MAX_SCRIPT_BYTES:
             return False
@@ -22,7 +23,22 @@ def calls_init(script: Path) -> bool:
             nodes = list(ast.walk(ast.parse(script.read_bytes())))
     except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
         return False
-    return any(
-        isinstance(node, ast.Attribute) and node.attr == "init" and ast.unparse(node.value) == "keepstep"
-        for node in nodes
-    )
+    used = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "init"}
+    used |= {node.id for node in nodes if isinstance(node, ast.Name)}
+    return bool(used & _names_of_init(nodes)) and not any(map(_is_init_process_group, nodes))
+
+
+def _names_of_init(nodes: Iterable[ast.AST]) -> set[str]:
+    """The expressions that refer to `keepstep.init`, given the script's imports."""
+    names = {"keepstep.init"}
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            names |= {f"{one.asname}.init" for one in node.names if one.name == "keepstep" and one.asname}
+        elif isinstance(node, ast.ImportFrom) and node.module == "keepstep":
+            names |= {one.asname or one.name for one in node.names if one.name == "init"}
+    return names
+
+
+def _is_init_process_group(node: ast.AST) -> bool:
+    name = node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else None
+    return name == "init_process_group"

@@ -1,0 +1,29 @@
+"""The launcher expects `keepstep.init()` only from a script that has no other way to join its peers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.cli.script_scan import calls_init
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import keepstep; keepstep.init()  # instead of dist.init_process_group", True),
+        ("import keepstep as ks; ks.init()", True),
+        ("from keepstep import init; init()", True),
+        ("from keepstep import init as start; start()", True),
+        ("import wandb; wandb.init()", False),
+        ("from ray import init; init()", False),
+        ("keepstep.init() if args.protected else dist.init_process_group()", False),
+        ("keepstep.init() if args.protected else init_process_group()", False),
+        ("keepstep.init(", False),
+    ],
+)
+def test_calls_init(tmp_path: Path, source: str, expected: bool) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(source)
+    assert calls_init(script) is expected
