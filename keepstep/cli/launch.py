@@ -67,7 +67,7 @@ def launch(options: RunOptions, remarks: Sequence[str]) -> int:
     Raises UsageError before anything was started.
     """
     run_dir = RunDirectory(options.run_dir)
-    if options.reusable_name and (archive := _archive_finished_run(run_dir)) is not None:
+    if options.reusable_name and (archive := _archive_finished_run(run_dir, options)) is not None:
         remarks = [*remarks, f"the previous run with this --rdzv-id was moved to {archive}"]
     taken = _take_up(options, run_dir)
     try:
@@ -107,13 +107,17 @@ def launch(options: RunOptions, remarks: Sequence[str]) -> int:
         sock.close()
 
 
-def _archive_finished_run(run_dir: RunDirectory) -> Path | None:
-    """Rename the directory to NAME.1, NAME.2, ... if its run has ended. Raises UsageError."""
+def _archive_finished_run(run_dir: RunDirectory, options: RunOptions) -> Path | None:
+    """Rename the directory to NAME.1, NAME.2, ... if its run has ended or cannot be resumed. Raises UsageError."""
     if not run_dir.ledger.exists():
         return None
     with LedgerReader(run_dir.ledger) as ledger:
-        if not any(entry.kind == "end" for entry in ledger.entries()):
+        ended = any(entry.kind == "end" for entry in ledger.entries())
+    if not ended:
+        if options.outlived:
             return None
+        # A single-node job dies with its launcher, which writes no end when it is killed.
+        Ledger(run_dir.ledger).close()  # raises while that launcher is still running
     names = (Path(f"{run_dir.path}.{number}") for number in itertools.count(1))
     try:
         return run_dir.path.rename(next(name for name in names if not name.exists()))

@@ -202,3 +202,51 @@ def test_child_of_a_shell_wrapper_gets_the_signal_and_its_grace_period(job: Job)
     launcher.send_signal(signal.SIGALRM)
     assert job.exit_codes() == [128 + signal.SIGALRM], job.output
     assert job.read("saved") == 1
+
+
+SURVIVORS = """
+import pathlib, signal, time, torch, torch.distributed as dist, keepstep
+run = keepstep.init()
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+pair = dist.new_group([0, 3])
+run.protect(model=model, optimizer=optimizer)
+if run.rank != 3:  # rank 3 dies of the signal
+    signal.signal(signal.SIGTERM, lambda *_: None)
+try:
+    for step in run.steps(until=10):
+        with step:
+            if step.number == 5:
+                pathlib.Path(f"trains-{run.rank}").touch()
+                if run.rank == 0:
+                    dist.barrier(pair)
+                while run.rank >= 2 and not step.loop.session.released:
+                    time.sleep(0.01)
+            model(torch.ones(4)).sum().backward()
+            pathlib.Path(f"computed-{run.rank}").write_text(str(step.number))
+            optimizer.step()
+finally:
+    pathlib.Path(f"saved-{run.rank}").write_text(str(step.number))
+"""
+
+
+def test_ranks_of_a_stopping_job_unwind_when_a_peer_has_exited(job: Job) -> None:
+    """Rank 0 is in a collective, rank 1 at the commit barrier, and rank 2 in its own code."""
+    (job.folder / "survivors.py").write_text(SURVIVORS)
+    launcher = job.start("--nproc-per-node", "4", "--shutdown-timeout", "600", "survivors.py")
+    job.until_training(4)
+    launcher.terminate()
+    assert job.exit_codes() == [143], job.output
+    assert [job.read(f"saved-{rank}") for rank in range(3)] == [5, 5, 5]
+    assert job.read("computed-2") == 5, "a rank that waits for nobody must not be interrupted"
+
+
+def test_id_is_reusable_after_its_launcher_was_killed_but_not_while_it_runs(job: Job) -> None:
+    first = job.start("--no-python", "sh", "-c", "touch trains-0; exec sleep 100")
+    job.until_training(1)
+    assert job.start("--no-python", "true").wait(120) == 2, job.output
+    for process in (first, *workers_of(job.run_dir).values()):
+        process.kill()
+    first.wait(120)
+    assert job.start("--no-python", "true").wait(120) == 0, job.output
+    assert Path(f"{job.run_dir}.1", "ledger.sqlite").exists()
