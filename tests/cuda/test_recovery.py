@@ -27,6 +27,11 @@ def test_planned_migration(lane: Lane, program: str, ranks: int) -> None:
     lane.assert_migrates(program, rank=1, ranks=ranks)
 
 
+def test_three_stage_pipeline(stub: Lane) -> None:
+    """Stage 0's first batch is matched only by stage 1's second one. Needs seven devices."""
+    stub.assert_recovers("--parallel pp3 --depth 3 --steps 8", "rank=1,step=5,at=backward", ranks=6)
+
+
 def test_cuda_error_in_a_kernel_replaces_the_worker(stub: Lane) -> None:
     job = stub.assert_recovers(DDP, extra=["--inject", "cuda_error:1:5"])
     assert "rank 1 finished on cuda:2" in "".join(

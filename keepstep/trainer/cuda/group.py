@@ -53,6 +53,7 @@ class NcclGroup:
         self._connected: set[str] = set()
         self._launching = threading.Lock()
         self._batch: list[_Call] | None = None
+        self._setup_calls: list[_Call] = []  # keeps their tensors allocated
 
     def __getattr__(self, name: str) -> Any:
         return functools.partial(self._collective, name)
@@ -68,9 +69,16 @@ class NcclGroup:
 
     def create_communicator(self) -> None:
         """Create the communicator of all ranks, if necessary. Raises RuntimeError on a failure or an abort."""
-        if "communicator" not in self._connected:
-            token = torch.zeros(1, dtype=torch.float32, device=self._fabric.device)
-            self._collective("allreduce", [token], dist.AllreduceOptions()).wait()
+        if "communicator" in self._connected:
+            return
+        # A send to itself needs no matching operation: a peer's first call may be any collective.
+        # `eager_connect_single_device` would also change which communicator unbatched sends use.
+        rank, device = self._group.rank(), self._fabric.device
+        self._setup_calls = [
+            _Call(name, ([torch.zeros(1, device=device)], rank, 0), {}, DeviceWork(self._fabric))
+            for name in ("send", "recv")
+        ]
+        self._connect_and_enqueue(self._setup_calls, grouped=True)
 
     def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
         tensor = first_tensor(arguments)
@@ -125,6 +133,12 @@ class NcclGroup:
         self._fabric.may_hold_unsent_data = True
         if grouped and any(call.name in ("send", "recv") for call in calls):
             self.has_batched_sends = True
+            if self._group.size() > 2:
+                # The batch may wait for a neighbor that first needs the communicator for another batch.
+                self.create_communicator()
+        self._connect_and_enqueue(calls, grouped=grouped)
+
+    def _connect_and_enqueue(self, calls: list[_Call], *, grouped: bool) -> None:
         needed = {one for call in calls for one in self._connections(call, grouped)}
         if new := [one for one in needed if one[0] not in self._connected]:
             self._rendezvous(new)
