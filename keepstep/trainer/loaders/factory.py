@@ -18,6 +18,7 @@ from keepstep.trainer.loaders.components import (
     is_prepared,
     is_torch_loader,
 )
+from keepstep.trainer.loaders.generators import PipelineGenerators
 from keepstep.trainer.loaders.prepared import DispatchCursor, ShardCursor
 from keepstep.trainer.loaders.stream import StreamCursor
 
@@ -77,6 +78,9 @@ def make_cursor(
     inner: Cursor | StreamCursor
     if is_map_loader(base) and type(base).__iter__ is DataLoader.__iter__:
         inner = Cursor(base, epochs, on_worker_death=log, set_epoch=set_epoch)
+        if base.num_workers == 0:
+            # A retry rewinds registered state, so a pipeline that changes it has to load its batches again.
+            inner.replayable = PipelineGenerators(base).reached.isdisjoint(id(one) for _, one in registered)
     else:
         inner = StreamCursor(base, epochs, log=log, on_inexact=on_inexact, set_epoch=set_epoch)
         _check_not_registered([loader, *inner.source.stateful], registered)

@@ -28,6 +28,7 @@ class PipelineGenerators:
 
     Attributes:
         found: The generators by the expression that reaches them, in an order that is equal in every process.
+        reached: The IDs of all objects that the search visited.
     """
 
     def __init__(self, loader: Any) -> None:
@@ -38,11 +39,11 @@ class PipelineGenerators:
         pending = [("loader", loader)]
         if is_torch_loader(loader):
             pending = [("loader.dataset", loader.dataset), ("loader.collate_fn", loader.collate_fn)]
-        seen = set(map(id, objects.global_generators()))
+        self.reached = set(map(id, objects.global_generators()))
         for name, value in pending:
-            if id(value) in seen:
+            if id(value) in self.reached:
                 continue
-            seen.add(id(value))
+            self.reached.add(id(value))
             if rng.is_generator(value):
                 self.found[name] = value
             elif len(pending) < objects.MAX_OBJECTS:

@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from keepstep.trainer.data import Cursor
+from keepstep.trainer.loaders.factory import make_cursor
 from keepstep.trainer.loaders.generators import PipelineGenerators
 
 
@@ -70,6 +71,14 @@ def test_replacement_continues_the_sequence(kind: str) -> None:
     replacement.restore(original.state())
     for _ in range(3):
         assert torch.equal(replacement.next_batch(), original.next_batch())
+
+
+@pytest.mark.parametrize("in_pipeline", [False, True])
+def test_batches_are_loaded_again_if_the_pipeline_holds_registered_state(in_pipeline: bool) -> None:
+    noise = Noise()
+    loader = DataLoader(Samples(noise if in_pipeline else float))
+    cursor = make_cursor(loader, 1, log=print, on_inexact=pytest.fail, registered=[("noise", noise)])
+    assert cursor.replayable != in_pipeline
 
 
 def test_global_generator_is_left_to_the_record() -> None:

@@ -192,7 +192,8 @@ def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, b
     report.touch()
     script = folder / "train.py"
     script.write_text(PRELUDE + text)
-    steps: Any = (Step(None, number=i // 2, micro=i % 2, index=i, batch=None) for i in range(17))
+    loop: Any = None
+    steps: Any = (Step(loop, number=i // 2, micro=i % 2, index=i, batch=None) for i in range(17))
     names = {
         "steps": watch_unregistered(steps, session, loader),
         "protected": session.protected,
