@@ -158,7 +158,7 @@ def test_the_loop_of_a_rank_on_a_gpu_counts_steps_by_that_clock(monkeypatch: pyt
     session = MagicMock(device_type="cuda", generation_number=0, resumption_due=False)
     session.machine.step_count = 10
     loop = Loop(session, Mock(), cursor=None, until=None, become_rank=Mock(), take_over=Mock())
-    loop.gate._hook.remove()
+    loop.gate.hook.handle.remove()
     for _ in range(4):
         rank.gpu.compute(0.030)
         loop._commit()
