@@ -80,11 +80,16 @@ def go_on_until(job: Cluster, folder: Path, reached: Callable[[], bool], what: s
 
 @pytest.mark.timeout(240)
 def test_sick_gpus_lose_their_ranks_each_in_its_way_and_no_step(
-    references: Path, tmp_path: Path, library: Path, capsys: pytest.CaptureFixture[str]
+    references: Path,
+    tmp_path: Path,
+    library: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """One grows hot and dies later, one falls off the bus, one has an error in its memory; a fourth's script has a bug."""
     arguments = (*DDP, *HOT, "--step-s", "0.02")
     undisturbed = reference(references, arguments, 4)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # agents ignore faults of hidden GPUs
     gpus = Gpus(tmp_path, ("node0", "node1"))
     (tmp_path / "policy.toml").write_text(POLICY)
     with cluster(

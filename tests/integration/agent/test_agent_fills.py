@@ -11,6 +11,8 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from keepstep.agent import cleanup, procfs
 from keepstep.agent.guardian import Guardian
 from keepstep.core.actions import EndFill, StartFill
@@ -49,7 +51,11 @@ def gone(pid: int) -> bool:
     return found is None or found.state in "ZX"
 
 
-def test_all_that_it_has_started_is_gone_before_it_counts_as_gone_and_the_grace_is_for_all(node: Any) -> None:
+def test_all_that_it_has_started_is_gone_before_it_counts_as_gone_and_the_grace_is_for_all(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
+
     async def story() -> None:
         async with node("pass", fill_grace_s=15.0) as n:
             await n.send(fill(1, FAMILY, run=2, resume=True))
