@@ -207,6 +207,8 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
         return f"{status['state']}: waiting for {status['waiting_for']}"
     spares = sum(row["rank"] is None for row in status["workers"])
     off = protection_line(status)
+    if off and status["generation"] is None:  # before keepstep.init(), steps and spares are unknown
+        return off
     line = f"{status['state']}: step {status['step']}, generation {status['generation']}, {counted(spares, 'spare')}"
     return f"{line}; {off}" if off else line
 

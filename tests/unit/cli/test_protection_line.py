@@ -37,3 +37,8 @@ def test_the_line_about_protection(picture: dict[str, Any], said: str) -> None:
     line = protection_line(picture)
     assert line.startswith(said) and bool(line) == bool(said)
     assert progress_line(picture).endswith(line)
+
+
+def test_ranks_of_a_script_without_init_are_not_reported_as_spares() -> None:
+    picture = {**status(on=False, reason="no init"), "generation": None, "workers": [{"rank": None}] * 2}
+    assert progress_line(picture) == "protection off: no init"
