@@ -253,8 +253,8 @@ def test_only_the_time_asked_for_counts(runs: Path, capsys: pytest.CaptureFixtur
 def test_no_figure_is_made_of_a_ledger_that_was_altered(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tamper(runs / "east" / "a" / "ledger.sqlite", "UPDATE entries SET kind = 'note' WHERE sequence = 9")
-    assert "entry 9 (note) was altered" in told(capsys, "report", runs, code=1)
+    tamper(runs / "east" / "a" / "ledger.sqlite", "UPDATE entries SET kind = 'forged' WHERE sequence = 9")
+    assert "entry 9 (forged) was altered" in told(capsys, "report", runs, code=1)
 
 
 def test_two_ledgers_that_part_are_not_merged(
