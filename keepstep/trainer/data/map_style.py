@@ -16,6 +16,7 @@ import torch
 from keepstep.errors import UsageError
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.data.components import epoch_setter
+from keepstep.trainer.data.generators import with_pipeline_generators
 from keepstep.trainer.data.indices import IndexSource
 from keepstep.trainer.data.loader_workers import (
     LoaderWorkerDeath,
@@ -53,7 +54,8 @@ class Cursor(DataCursor):
         self._set_epoch = set_epoch or epoch_setter(loader)
         self._samplers = sampler_chain(loader)
         _refuse_one_shot(self._samplers)
-        self._generators = own_generators(loader, self._samplers)
+        self._generators = with_pipeline_generators(own_generators(loader, self._samplers), loader)
+        self.generators = self._generators
         self._initial = generators.capture_each(self._generators)
         self._source = IndexSource(loader._index_sampler, type((self._samplers or [loader])[-1]).__name__)
         self._view = self._made_view()
