@@ -20,6 +20,7 @@ from keepstep.trainer.data.components import (
     is_stateful,
     is_torch_loader,
 )
+from keepstep.trainer.data.generators import with_pipeline_generators
 from keepstep.trainer.data.samplers import own_generators
 from keepstep.trainer.state import generators, serialization
 
@@ -40,13 +41,14 @@ class Source:
     Attributes:
         replay_reason: Why a position within an epoch cannot be saved, or an empty string.
         stateful: The objects whose `load_state_dict` may be called.
+        generators: The random generators that the pipeline holds.
     """
 
     def __init__(self, loader: Any, log: Callable[[str], None]) -> None:
         self._loader = loader
         self._log = log
         self.components = components(loader)
-        self._generators = own_generators(loader, self.components)
+        self.generators = with_pipeline_generators(own_generators(loader, self.components), loader)
         self._is_torchdata = is_instance(loader, "torchdata", "StatefulDataLoader")
         uses_dataset = is_torch_loader(loader) and (self._is_torchdata or not is_stateful(loader))
         root = loader.dataset if uses_dataset else loader
@@ -162,11 +164,11 @@ class Source:
 
     def generator_state(self) -> bytes:
         """Return the state of the random generators that the components hold."""
-        return generators.capture_each(self._generators)
+        return generators.capture_each(self.generators)
 
     def load_generator_state(self, state: bytes) -> None:
         """Load a result of `generator_state`."""
-        generators.restore_each(state, self._generators)
+        generators.restore_each(state, self.generators)
 
     def _save(self, holder: Any) -> bytes | None:
         try:

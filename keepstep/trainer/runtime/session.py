@@ -104,6 +104,7 @@ class Session:
         self.prepare: Prepare | None = None  # a planned move: be built as its rank, and follow its source
         self.plan: Generation | None = None  # announced ahead, and names this spare
         self.released = False
+        self._abort_requested = False
         self._past_barriers = False
         self.rehearsing = False
         self.device_type = "cpu"
@@ -340,9 +341,10 @@ class Session:
                 with self.lock:
                     self.standby = message
                     self.lock.notify_all()
-            case Release():
+            case Release(abort=abort):
                 with self.lock:
                     self.released = True
+                    self._abort_requested |= abort
                     self._abort_if_released()
                     self.lock.notify_all()
             case Fenced(reason=reason):
@@ -416,7 +418,7 @@ class Session:
 
     def _abort_if_released(self) -> None:
         """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
-        if self.released and not self._past_barriers:
+        if self._abort_requested and not self._past_barriers:
             self.cut("every rank has finished")
 
     def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
