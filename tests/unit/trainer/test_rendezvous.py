@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import Generation
 from keepstep.trainer import recovery
 from keepstep.trainer.elastic import ElasticGroup
@@ -20,8 +21,8 @@ from keepstep.trainer.gloo_addresses import fold, unfold
 from keepstep.trainer.groups import Groups, Place
 from tests.unit.trainer.store_of_an_agent import StoreOfAnAgent
 
-# Write where I am, read where all are; the same once more by gloo.
-REQUESTS_OF_A_RANK = 4
+# Write where I am, read where all are; the same once more by gloo. One more shares the measured workload.
+REQUESTS_OF_A_RANK = 5
 
 
 @pytest.fixture
@@ -52,7 +53,8 @@ class Ranks:
                     fabric=fabric,
                     node_gate=None,
                     identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
-                    page=SimpleNamespace(generation=number),
+                    page=SimpleNamespace(generation=number, workload=Workload(state_bytes=1024)),
+                    link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
                 )
             )
 
