@@ -204,7 +204,7 @@ def _sample(tensor: Tensor) -> str:
 def differs(before: tuple[str, Any], after: tuple[str, Any]) -> bool:
     """Compare two fingerprints. An iterator's position is hidden, so it is assumed to change."""
     if before[0] == after[0] == "module":  # FSDP swaps a module's parameters without changing them
-        return any(before[1].get(key, token) != token for key, token in after[1].items())
+        return any(before[1].get(key, mark) != mark for key, mark in after[1].items())
     return before != after or after[0] == "iterator"
 
 
