@@ -1,1 +1,1 @@
-"""Decides: pure state machines. No clock, no I/O, no randomness, no torch; all of that comes in as arguments."""
+"""Pure state machines that make every decision. They use no clock, I/O, randomness or torch."""

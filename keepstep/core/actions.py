@@ -1,6 +1,7 @@
-"""What the job's controller wants done: imperatives, carried out by the shell in order.
+"""Actions that `JobMachine` returns and the controller executes in order.
 
-Whatever can take time or fail comes back as an event. `Persist` stands before what depends on it.
+The result of anything slow or fallible comes back as an event. `Persist` precedes the actions that depend on
+it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Persist:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartWorker:
-    """Start a process on a slot. `rank`: exported to it from its start; None for a spare."""
+    """Start a worker process on a slot. `rank` is exported in its environment, and is None for a spare."""
 
     worker: int
     node: str
@@ -39,7 +40,7 @@ class StartWorker:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StandBy:
-    """Tell a parked worker that it is a spare: with init(symmetric=True) it builds as `rehearse_rank`."""
+    """Tell an idle worker that it is a spare. With init(symmetric=True) it warms up as `rehearse_rank`."""
 
     worker: int
     rehearse_rank: int
@@ -47,14 +48,14 @@ class StandBy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckSpare:
-    """Ask a parked worker to prove itself again; it answers with `SpareChecked`, unless it gets a rank."""
+    """Ask an idle worker to repeat its self-test. It replies with `SpareChecked` unless it is given a rank."""
 
     worker: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeMigration:
-    """Tell a rank's player to let worker `target` copy its state, step by step; it answers with `MigrationSourceReady`."""
+    """Tell a rank's worker to serve its state to worker `target`. It replies with `MigrationSourceReady`."""
 
     worker: int
     target: int
@@ -62,9 +63,10 @@ class ServeMigration:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prepare:
-    """Tell a parked worker to build as `rank`, in its sandbox, and to copy the state of worker `source`.
+    """Tell an idle worker to build the model as `rank`, in its sandbox, and copy the state of worker
+    `source`.
 
-    `address`: where that is offered. It answers with `MigrationTargetReady`.
+    The source serves its state at `address`. The worker replies with `MigrationTargetReady`.
     """
 
     worker: int
@@ -75,9 +77,10 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartBackfill:
-    """Start a fill job's command on a slot, at the lowest priority. `resume`: it ran before, and was evicted.
+    """Start backfill job `fill` on a slot, at the lowest priority.
 
-    `run` counts its starts; the agent answers with `BackfillEnded`, however it ends.
+    `run` counts its starts, and `resume` is set if it has run before. The agent always replies with
+    `BackfillEnded`.
     """
 
     fill: int
@@ -91,7 +94,7 @@ class StartBackfill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopBackfill:
-    """Have every process of a fill job's run end: SIGTERM, its grace period, SIGKILL of the group."""
+    """Stop one run of a backfill job: SIGTERM, then SIGKILL to its process group after the grace period."""
 
     fill: int
     run: int
@@ -107,7 +110,10 @@ class FindPreemptible:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreemptMachine:
-    """Send that job back ("": none is there), and start an agent called `node`; answered by `MachinePreempted`."""
+    """Requeue `lent_job` (empty if the machine is idle) and start an agent named `node` on the machine.
+
+    Answered by `MachinePreempted`.
+    """
 
     number: int
     machine: str
@@ -117,7 +123,7 @@ class PreemptMachine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReturnMachine:
-    """End what is left of the agent, and let the job run again; answered by `MachineReturned`."""
+    """Stop the agent on a preempted machine and release `lent_job`; answered by `MachineReturned`."""
 
     number: int
     lent_job: str
@@ -126,7 +132,7 @@ class ReturnMachine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureLink:
-    """Measure how fast `node` reaches `to`; nothing waits for the answer (`LinkMeasured`)."""
+    """Measure the bandwidth from `node` to `to`. Nothing blocks on the reply (`LinkMeasured`)."""
 
     node: str
     to: str
@@ -134,11 +140,13 @@ class MeasureLink:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announce:
-    """Tell every member of this generation (and the fenced) the new map. Each answers by voting.
+    """Send a new generation to its members, which respond by voting, and to fenced workers.
 
-    `peers`: node -> where its agent listens for other nodes. `keepers`: node -> the node whose agent keeps
-    the records of its members; a node without one has none (the only node of a job). `ahead`: nobody enters
-    it before the gate says so (a planned switch).
+    Attributes:
+        peers: Node -> address at which its agent listens for other nodes.
+        keepers: Node -> its backup node, which stores the per-rank state of its members. A single-node job
+            has none.
+        ahead: The switch is planned, so workers enter the generation only when the commit barrier signals it.
     """
 
     generation: Generation
@@ -150,7 +158,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnnounceTo:
-    """Tell the agent of one node, which has just joined, what the others know."""
+    """Send the current announcement to one agent that has just joined."""
 
     node: str
     announce: Announce
@@ -158,7 +166,7 @@ class AnnounceTo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Probe:
-    """Ask the agent of node `by` whether it reaches that of `node` at `peer`, within `timeout_s`."""
+    """Ask the agent of node `by` to connect to the agent of `node` at `peer`, within `timeout_s`."""
 
     node: str
     peer: str
@@ -168,7 +176,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropAgent:
-    """End the connection of a node's agent. It has to join again, and to say what lives there."""
+    """Disconnect a node's agent, which forces it to rejoin and report its live workers."""
 
     node: str
     reason: str
@@ -176,7 +184,7 @@ class DropAgent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Release:
-    """Tell workers that all ranks have finished: leave the loop, do not wait for anybody."""
+    """Tell workers that training has finished, so they leave the loop without waiting for their peers."""
 
     workers: tuple[int, ...]
 
@@ -191,8 +199,7 @@ class SetProtected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KillWorker:
-    """End a worker's whole process group (evidence first when `with_evidence`), by SIGKILL after
-    `grace_s` seconds of SIGTERM (0: at once)."""
+    """Kill a worker's process group: send `signal`, then SIGKILL after `grace_s` seconds (0: immediately)."""
 
     worker: int
     reason: str
@@ -202,7 +209,7 @@ class KillWorker:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Log:
-    """One line for the human at the console and the log. `level`: info, warning, error."""
+    """Write a line to the console and the log. `level` is "info", "warning" or "error"."""
 
     text: str
     level: str = "info"
@@ -210,7 +217,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndJob:
-    """The job is over: stop what is left, end with `exit_code`."""
+    """Stop all remaining processes and exit with `exit_code`."""
 
     exit_code: int
     reason: str
@@ -241,6 +248,6 @@ Action = (
     | EndJob
 )
 
-# Its agent only passes these on.
+# Actions that the agent only forwards to the worker.
 FOR_ONE_WORKER = (CheckSpare, KeepPerRank, ServeMigration, Prepare)
 FOR_FILL_JOBS = (StartBackfill, StopBackfill)

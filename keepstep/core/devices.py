@@ -1,6 +1,6 @@
-"""Which slot a GPU belongs to: slot n has the n-th of the devices that CUDA_VISIBLE_DEVICES names, as LOCAL_RANK does.
+"""Map GPUs to slots. As with LOCAL_RANK, slot n uses the n-th device in CUDA_VISIBLE_DEVICES.
 
-Pure. A machine may have more GPUs than the job uses: those are somebody else's.
+A machine may have GPUs that do not belong to the job.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from keepstep.core.events import OTHERS, UNKNOWN
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """One GPU: its number in the driver's order, its PCI address ("0000:3b:00") and its UUID ("GPU-..."), where known."""
+    """A GPU's driver index and, if known, its PCI address ("0000:3b:00") and UUID ("GPU-...")."""
 
     index: int
     bus: str = ""
@@ -20,7 +20,7 @@ class Card:
 
 
 def visible_devices(setting: str | None) -> tuple[str, ...] | None:
-    """What CUDA_VISIBLE_DEVICES names, up to the first that CUDA would not take; None: it is not set, all are visible."""
+    """Parse CUDA_VISIBLE_DEVICES up to the first invalid entry, as CUDA does. Return None if it is unset."""
     if setting is None:
         return None
     found: list[str] = []
@@ -32,7 +32,7 @@ def visible_devices(setting: str | None) -> tuple[str, ...] | None:
 
 
 def slot_of(card: Card | None, slots: int, visible: tuple[str, ...] | None) -> tuple[int | None, str]:
-    """The slot, and "" for a GPU of the job; else None, and OTHERS or (it cannot be told) UNKNOWN."""
+    """Return (slot, "") for a GPU of this job, otherwise (None, OTHERS) or, if undecidable, (None, UNKNOWN)."""
     if card is None:
         return None, UNKNOWN
     if visible is None:
@@ -42,5 +42,5 @@ def slot_of(card: Card | None, slots: int, visible: tuple[str, ...] | None) -> t
         if name == str(card.index) or (card.uuid and card.uuid.startswith(name)):
             return slot, ""
         if not name.isdecimal() and (name.startswith("MIG-") or not card.uuid):
-            elsewhere = UNKNOWN  # it may be a part of this one
+            elsewhere = UNKNOWN  # the entry may be this GPU or a partition of it
     return None, elsewhere

@@ -1,20 +1,7 @@
-"""What the job's controller is told: past-tense facts, each stamped by the caller's clock.
+"""Events that `JobMachine.step(event, now_s)` accepts, produced by the controller and the simulator.
 
-`JobMachine.step(event, now_s)` takes exactly these. The shells and the simulator make them.
-
-What the job's controller is told about fill jobs: low-priority commands that use slots of idle spares.
-
-What the job's controller is told about health: one signal of one source about one node or one of its slots.
-
-What the job's controller is told about planned moves: what people ask for, what source and target report.
-
-Messages about the comparison of replicas and the exactness of a recovery.
-
-What the job's controller is told when a script comes to an end that training has not reached.
-
-What the job's controller is told about machines that it borrows: what each step of it came to.
-
-What the job's controller is told about agents that are connected and say nothing: the SilenceWatch makes them.
+Events are past-tense facts, timed by the caller's clock. Two fields recur: `step` is the number of steps that
+one worker has committed, and `published` is the number that all ranks are known to have committed.
 """
 
 from __future__ import annotations
@@ -28,7 +15,7 @@ from keepstep.core.types import StatePart
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackfillAdded:
-    """Somebody queues a command. `directory`: where it is started; `priority`: higher ones first, and evicted last."""
+    """A command was queued to run in `directory`. A higher `priority` starts first and is evicted last."""
 
     command: tuple[str, ...]
     directory: str
@@ -38,17 +25,19 @@ class BackfillAdded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackfillRemoved:
-    """Somebody takes a fill job back, queued or running."""
+    """A user removed a queued or running backfill job."""
 
     fill: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackfillEnded:
-    """No process of a fill job's run is left on its node. `status` as in subprocess; None: nobody knows.
+    """All processes of one run of a backfill job have exited.
 
-    `detail`: why it could not be started. `waited_s`: from the order to leave until nothing was left; 0
-    when it ended by itself.
+    Attributes:
+        status: Exit status as in `subprocess`, or None if unknown.
+        detail: Why it could not be started.
+        waited_s: Time from the stop request until the last process exited; 0 if it exited on its own.
     """
 
     fill: int
@@ -62,26 +51,30 @@ BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
 
 
 SEVERITIES = ("info", "warn", "critical")
-# The fields of a signal by their kind, for whoever reads one from JSON.
+# The fields of `SignalSeen` by type, for parsing JSON.
 TEXTS = ("node", "source", "kind", "severity", "device", "detail", "whose")
 WHOLE = ("slot", "code")
 NUMBERS = ("value", "limit", "age_s")
 FLAGS = ("counter",)
-# Whose device it is, where it is not the job's own.
-OTHERS = "others"  # no slot uses it: it is shown, and nothing follows
-UNKNOWN = "unknown"  # it cannot be told: people are, and no rank is touched
+# Values of `SignalSeen.whose` for a device that is not known to belong to the job.
+OTHERS = "others"  # no slot uses it: the signal is displayed but not acted on
+UNKNOWN = "unknown"  # ownership is unknown: the policy alerts but leaves ranks alone
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignalSeen:
-    """A source on `node` saw something; what follows is the policy's decision.
+    """A health source on `node` reported a signal. The policy decides how to respond.
 
-    `source`: nvml, kernel, prometheus, infiniband, host, slurm, kubernetes, report or straggler. `kind`: what, in
-    the source's vocabulary ("xid", "temperature", "ecc_volatile", ...). `slot`: the slot that it concerns; None:
-    the whole node. `device`: how the source calls it ("gpu3", "mlx5_0/1"). `value`, `limit`: in the kind's
-    base unit, where there are such; `code`: an Xid or the like. `age_s`: how long ago it was seen. `whose`: "" for
-    the job's own, OTHERS or UNKNOWN. `counter`: the value only rises; that it stands still says nothing against a rise
-    before.
+    Attributes:
+        source: nvml, kernel, prometheus, infiniband, host, slurm, kubernetes, report or straggler.
+        kind: The source's name for the signal, such as "xid", "temperature" or "ecc_volatile".
+        slot: The affected slot, or None for the whole node.
+        device: The source's name for the device, such as "gpu3" or "mlx5_0/1".
+        value: The reading, if any, in the base unit of its kind. `limit` uses the same unit.
+        code: An error code, such as an Xid.
+        age_s: How long ago the signal was observed.
+        whose: Empty for the job's own devices, otherwise OTHERS or UNKNOWN.
+        counter: The value only increases, so an unchanged reading does not cancel an earlier increase.
     """
 
     node: str
@@ -101,10 +94,10 @@ class SignalSeen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComputeTimed:
-    """How long `rank` itself computed in its newest steps, without waiting for others.
+    """A rank's recent compute time per step, excluding time spent waiting for other ranks.
 
-    `steps`: how many its worker has ended; `window`: over how many of them median and scatter (a robust standard
-    deviation) were taken.
+    `steps` is the number of steps that its worker has completed. `compute_s` (the median) and `scatter_s` (a
+    robust standard deviation) cover the last `window` of them.
     """
 
     rank: int
@@ -117,9 +110,9 @@ class ComputeTimed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealthSeen:
-    """What the sources of one node read lately. Readings of severity "info" are shown, not judged.
+    """Recent readings of a node's health sources. Those of severity "info" are only displayed.
 
-    `timed`: its ranks, whom the controller compares with those of other nodes.
+    The controller compares the compute times in `timed` with those of other nodes.
     """
 
     node: str
@@ -129,7 +122,7 @@ class HealthSeen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationRequested:
-    """Somebody wants a rank moved to another worker, live. `to`: its node ("": wherever is best)."""
+    """A live migration of `rank` was requested, to node `to` or, if that is empty, to the best spare."""
 
     rank: int
     to: str = ""
@@ -139,7 +132,7 @@ class MigrationRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainRequested:
-    """Somebody wants every rank of a node moved away, and nothing new there."""
+    """A drain was requested: migrate all ranks off the node and start nothing new on it."""
 
     node: str
     reason: str = ""
@@ -155,7 +148,7 @@ class UndrainRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveAnnounced:
-    """A node's agent was told to end, and lives a little longer: its ranks are to go elsewhere first."""
+    """A node's agent was told to shut down and is waiting for its ranks to migrate."""
 
     node: str
     reason: str
@@ -163,7 +156,7 @@ class LeaveAnnounced:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationSourceReady:
-    """A source can be copied from at `address`, by worker `target` (answer to `ServeMigration`)."""
+    """A migration source is serving its state to worker `target` at `address` (reply to `ServeMigration`)."""
 
     worker: int
     target: int
@@ -172,10 +165,10 @@ class MigrationSourceReady:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationTargetReady:
-    """A target is built as its rank (answer to `Prepare`). It copied the source's state of some step once.
+    """A migration target has built its rank and copied the source's state once (reply to `Prepare`).
 
-    `fits`: the copy was complete before that step ended; else the state is copied when all have switched. Said again
-    when the copy for the switch, for which the source waits a moment, went otherwise.
+    `fits` is True if the copy finished within one step; otherwise the state is copied after the switch. The
+    event is sent again if the final copy, for which the source pauses briefly, had a different result.
     """
 
     worker: int
@@ -197,7 +190,7 @@ MigrationEvent = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaChecked:
-    """Checksums of part of a rank's state after `step` updates, encoded by `replica_comparison.encode`."""
+    """Checksums of part of a rank's state after `step` updates, encoded by `replicas.comparison.encode`."""
 
     worker: int
     step: int
@@ -242,10 +235,10 @@ REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptEnded:
-    """A member's interpreter ends by itself before the last gate: `sys.exit`, or the script's last line.
+    """A member's script is exiting before the final commit barrier, through `sys.exit` or by reaching its
+    end.
 
-    With which status nobody knows yet; `WorkerExited` follows, and has it. `refusal`: what is wrong with an end here when
-    that status is 0. `step`: how many steps its worker has committed; `published`: how many all ranks hold.
+    The exit status follows in `WorkerExited`. `refusal` is the usage error to report if that status is 0.
     """
 
     worker: int
@@ -256,7 +249,7 @@ class ScriptEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreemptibleFound:
-    """Which machine would be given, and the job that runs there ("": it is idle). No `machine`: `detail` says why."""
+    """A `machine` can be preempted from `job` (empty if it is idle). If none was found, `detail` says why."""
 
     number: int
     job: str = ""
@@ -266,7 +259,7 @@ class PreemptibleFound:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MachinePreempted:
-    """The job was sent back and an agent started as `agent_job`; or not, and `detail` says why."""
+    """The machine's job was requeued and an agent was started as `agent_job`. On failure, `detail` says why."""
 
     number: int
     agent_job: str = ""
@@ -276,7 +269,7 @@ class MachinePreempted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MachineReturned:
-    """The job may run again; or not, and `detail` says why."""
+    """The preempted job was released. On failure, `detail` says why."""
 
     number: int
     detail: str = ""
@@ -287,14 +280,14 @@ PreemptionEvent = PreemptibleFound | MachinePreempted | MachineReturned
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatLate:
-    """A connected agent will soon count as silent, unless it speaks: time to ask others about it."""
+    """A connected agent's heartbeat is about to time out, so other nodes should start probing it."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatMissed:
-    """No word from a connected agent for `silent_s` seconds, more than its heartbeats explain."""
+    """A connected agent has sent nothing for `silent_s` seconds, longer than its heartbeat timeout."""
 
     node: str
     silent_s: float
@@ -302,18 +295,23 @@ class HeartbeatMissed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatResumed:
-    """An agent that was silent spoke again, on the same connection."""
+    """An agent that had missed its heartbeats sent a message on the same connection."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentJoined:
-    """A node's agent connected (again). `workers`: those of its workers that are still alive; `pids`: for people.
+    """A node's agent connected or reconnected. It reports idle workers again with `WorkerIdle`.
 
-    `exited`: status of those that ended, as far as the agent remembers; `finished`: those whose page says that they
-    passed the last gate. `WorkerIdle` tells again who is parked. `labels`: what placement goes by; `peer`: where
-    other nodes reach this agent, text to be passed on. `fills`: run of each fill job whose end it has told or will tell.
+    Attributes:
+        workers: Its live workers.
+        exited: Worker -> exit status, as far as the agent remembers.
+        finished: Workers that passed the final commit barrier, according to their shared-memory segments.
+        labels: Node labels, used for placement.
+        peer: The address at which other nodes reach this agent. The controller only passes it on.
+        fills: Backfill job -> run, for each run whose exit the agent has reported or will report.
+        pids: Worker -> process ID, for display.
     """
 
     node: str
@@ -329,7 +327,7 @@ class AgentJoined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentLost:
-    """A node's agent is gone for good, and every worker of that node with it."""
+    """A node's agent is permanently gone, along with all of its workers."""
 
     node: str
     reason: str
@@ -338,7 +336,7 @@ class AgentLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentDisconnected:
-    """An agent's connection ended. Its workers may live on, and it may come back (`AgentJoined`)."""
+    """An agent's connection closed. Its workers may still be running, and it may rejoin."""
 
     node: str
     reason: str
@@ -346,7 +344,7 @@ class AgentDisconnected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReachabilityChanged:
-    """A node's agent got no answer from another node's machine, or gets one again."""
+    """An agent's probes of another node stopped being answered, or are answered again."""
 
     node: str
     answered: bool
@@ -354,9 +352,9 @@ class ReachabilityChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeAnswered:
-    """What the agent of node `by` found when it tried to reach that of `node` (answer to `Probe`).
+    """The result of node `by` probing the agent of `node` (reply to `Probe`).
 
-    `outcome`: "reached" (its listener accepted), "refused" (no agent listens there), "silent" (no answer in time).
+    `outcome` is "reached" (connection accepted), "refused" (no agent is listening) or "silent" (timed out).
     """
 
     node: str
@@ -366,9 +364,9 @@ class ProbeAnswered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerIdle:
-    """A worker waits for a rank. `readiness`: "warm" (in init()) or "hot" (built and rehearsed).
+    """A worker is waiting for a rank. `readiness` is "warm" (in init()) or "hot" (model built and warmed up).
 
-    `held_bytes`: what a hot one holds of its device's or host's memory (0: unknown). `pid`: for people.
+    `held_bytes` is the device or host memory that a hot spare uses, or 0 if unknown. `pid` is for display.
     """
 
     worker: int
@@ -379,10 +377,10 @@ class WorkerIdle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpareChecked:
-    """What a worker without a rank found of itself: before it parks, and when asked (`CheckSpare`).
+    """The result of a spare's self-test, run before it becomes idle and on `CheckSpare`.
 
-    `ok`: its device computes what is known; else `detail` says what was wrong. `free_bytes`: memory that it
-    could still take (of its device, or of the host); 0 when it does not know.
+    `ok` is True if the device computed a known result correctly; otherwise `detail` says what failed.
+    `free_bytes` is the free device or host memory, or 0 if unknown.
     """
 
     worker: int
@@ -394,7 +392,7 @@ class SpareChecked:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkMeasured:
-    """How fast `node` sent to `to` (answer to `MeasureLink`); `detail`: why it could not."""
+    """The bandwidth from `node` to `to` (reply to `MeasureLink`). On failure, `detail` says why."""
 
     node: str
     to: str
@@ -405,10 +403,14 @@ class LinkMeasured:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerExited:
-    """A worker's process ended. `status` < 0 is a signal, as in subprocess; None: nobody knows (adopted).
+    """A worker's process exited.
 
-    `gone`: False when it only does nothing more: its slot is free at the next such event. `step`, `phase` (of its main
-    thread): from its page. `published`: the newest step that all ranks are known to hold, over every page of that node.
+    Attributes:
+        status: As in `subprocess` (negative for a signal), or None if unknown, as for an adopted worker.
+        phase: The main thread's phase. Like `step`, it is read from the worker's shared-memory segment.
+        published: The highest value in any segment on that node.
+        gone: False if the process has stopped working but still holds its slot. A second event then frees the
+            slot.
     """
 
     worker: int
@@ -423,7 +425,7 @@ class WorkerExited:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSuspected:
-    """A living worker makes no progress while others wait (stopped, or hung), with the evidence."""
+    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
 
     worker: int
     reason: str
@@ -434,7 +436,7 @@ class WorkerSuspected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureReported:
-    """A worker saw a collective, a connection or a copy fail in `generation`. `first_evidence_s`: when, by its agent."""
+    """A collective, connection or state transfer failed in `generation`. The agent sets `first_evidence_s`."""
 
     worker: int
     generation: int
@@ -446,7 +448,7 @@ class FailureReported:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progressed:
-    """From time to time: how far a worker is. `published`: steps that all ranks hold."""
+    """A worker's periodic progress report."""
 
     worker: int
     generation: int
@@ -456,7 +458,7 @@ class Progressed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupMissed:
-    """A worker passed a gate without another node's word that it keeps the record; once per stretch."""
+    """A worker committed a step whose state record no backup node acknowledged. Sent once per outage."""
 
     worker: int
     reason: str
@@ -464,15 +466,18 @@ class BackupMissed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupRegained:
-    """The records of a worker are acknowledged by another node again."""
+    """A backup node is acknowledging a worker's state records again."""
 
     worker: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeProgressed:
-    """From time to time, for all workers of a node that got further: worker -> committed steps. `published`: steps
-    that all ranks hold, over every page of that node."""
+    """A node's periodic progress report.
+
+    `steps` maps each worker that advanced to its committed steps. `published` is the highest value on the
+    node.
+    """
 
     node: str
     generation: int
@@ -482,10 +487,10 @@ class NodeProgressed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPlanned:
-    """A member learned the verdict of `generation`.
+    """A member computed the recovery plan of `generation`.
 
-    `course` is the member's own (`Course`). `recomputed`: steps it will compute again; None: one
-    when it keeps its state, none otherwise.
+    `course` is the member's own `Course`. `recomputed` is the number of steps that it will compute again;
+    None means one if it keeps its state and zero otherwise.
     """
 
     worker: int
@@ -501,8 +506,11 @@ class RecoveryPlanned:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateReceived:
-    """A target holds verified state. `sources`: workers it came from. Not `bit_exact`: no record of
-    the rank fitted, so its random state and data position are a twin's."""
+    """A replacement received and verified its state from the workers in `sources`.
+
+    `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
+    a replica.
+    """
 
     worker: int
     generation: int
@@ -523,7 +531,7 @@ class Resumed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeRecoveryPlanned:
-    """`RecoveryPlanned` of several members on one node that differ in nothing but their times (worker -> seconds)."""
+    """`RecoveryPlanned` events from one node that differ only in their timings (worker -> seconds)."""
 
     node: str
     generation: int
@@ -538,7 +546,7 @@ class NodeRecoveryPlanned:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeResumed:
-    """`Resumed` of several members on one node: worker -> its committed steps."""
+    """`Resumed` events from one node. `steps` maps each worker to its committed steps."""
 
     node: str
     generation: int
@@ -547,7 +555,10 @@ class NodeResumed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FingerprintTaken:
-    """Digest of a rank's replicated state after `step` commits: twins must agree. `parts`: by `StatePart`."""
+    """A digest of a rank's replicated state after `step` commits, on which its replicas must agree.
+
+    `parts` holds one digest per `StatePart`.
+    """
 
     worker: int
     rank: int
@@ -559,9 +570,9 @@ class FingerprintTaken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateDescribed:
-    """What a rank's state consists of, told once by each of its players, after two updates.
+    """The composition of a rank's state. Each worker sends it once, after two updates.
 
-    `shard`: identity of the bytes that decides who can be copied from; `place`: the same for people.
+    Ranks with the same `shard` can restore each other. `place` describes the shard for display.
     """
 
     worker: int
@@ -574,7 +585,7 @@ class StateDescribed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SelfCheckFailed:
-    """A worker found that its rank could not be continued exactly: `check` names what ("record", ...)."""
+    """A worker found that its rank could not be recovered exactly. `check` names the check, such as "record"."""
 
     worker: int
     check: str
@@ -584,7 +595,7 @@ class SelfCheckFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SelfCheckPassed:
-    """A check of a worker that had failed holds again."""
+    """A worker's previously failed check passes again."""
 
     worker: int
     check: str
@@ -592,8 +603,10 @@ class SelfCheckPassed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptFailed:
-    """The user's code raised in a healthy step. `hardware`: the table of exceptions sends it to the machine (CUDA,
-    NCCL, I/O). `step`: how many its worker has committed; `published`: how many all ranks hold."""
+    """User code raised an exception in an otherwise healthy step.
+
+    `hardware` is True if the exception is classified as a machine fault (CUDA, NCCL, I/O).
+    """
 
     worker: int
     summary: str
@@ -606,7 +619,7 @@ class ScriptFailed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UsageRejected:
-    """The library refused what the script does (KeepstepUsageError): the script's fault, one line."""
+    """The library rejected the script's use of it. `message` is the one-line usage error."""
 
     worker: int
     message: str
@@ -614,9 +627,9 @@ class UsageRejected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerFinished:
-    """A worker passed the last gate, and its script came to its end: every rank has finished all steps.
+    """A worker passed the final commit barrier and its script ended, so every rank has completed all steps.
 
-    `generation`: in which it passed that gate, None where it is not known: its other members passed it too.
+    `generation` is the one in which it and all other members passed the barrier, or None if unknown.
     """
 
     worker: int
@@ -626,15 +639,18 @@ class WorkerFinished:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PersistFailed:
-    """The ledger could not be written (full disk). Training goes on; bookkeeping is lost, said aloud."""
+    """The ledger could not be written, for example because the disk is full. Training continues."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequested:
-    """The user or a scheduler wants the job to end. `signal`: its name; `hard`: at once. `refusal`: it is the
-    launcher that ends it, since what the user asked for cannot work."""
+    """The user or a scheduler asked the job to stop.
+
+    `signal` is the signal's name, and `hard` skips the grace period. `refusal` is a usage error, set when the
+    launcher stops a job whose options cannot work.
+    """
 
     signal: str = ""
     hard: bool = False
@@ -643,7 +659,7 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ticked:
-    """Time went by: deadlines are looked at."""
+    """A timer fired, so deadlines should be checked."""
 
 
 Event = (

@@ -1,6 +1,6 @@
-"""Faults that tests, `prove` and benchmarks order: one vocabulary for virtual and real workers.
+"""Specifications of injected faults, shared by tests, benchmarks, `keepstep prove` and the simulator.
 
-Only what a fault is and how it is written; who carries it out is no matter of this file.
+This module only defines and parses them.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ KINDS = ("kill", "stop", "miss")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """Do `kind` to whoever plays `rank` in step `step` (0-based index) when it is `at` that place.
+    """A fault to inject into the worker of `rank` at position `at` of step `step` (0-based).
 
-    `kind`: "kill" (SIGKILL), "stop" (SIGSTOP), or "miss" (at the gate: it does not learn that the gate was passed,
-    until a failure cuts its groups). Raises ValueError, naming what is allowed.
+    `kind` is "kill" (SIGKILL), "stop" (SIGSTOP) or "miss" (the worker does not see the commit barrier
+    complete until a failure aborts its process groups). Raises ValueError for an invalid field.
     """
 
     rank: int
@@ -45,11 +45,11 @@ class Fault:
         if self.step < 0:
             raise ValueError(f"step must be 0 or more, not {self.step}")
         if self.at not in PLACES:
-            raise ValueError(f"at={self.at!r} is no place of a step; one of: {', '.join(PLACES)}")
+            raise ValueError(f"at={self.at!r} is not a position in a step; use one of: {', '.join(PLACES)}")
         if self.kind not in KINDS:
-            raise ValueError(f"kind={self.kind!r} is no fault; one of: {', '.join(KINDS)}")
+            raise ValueError(f"kind={self.kind!r} is not a fault kind; use one of: {', '.join(KINDS)}")
         if self.kind == "miss" and self.at != "gate":
-            raise ValueError(f"kind=miss is for at=gate, not at={self.at}")
+            raise ValueError(f"kind=miss requires at=gate, not at={self.at}")
 
     def __str__(self) -> str:
         tail = "" if self.kind == "kill" else f",kind={self.kind}"
@@ -58,9 +58,9 @@ class Fault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckFault:
-    """The check of a spare finds its device bad: on a slot, or of one worker, from its `since`th check on.
+    """A fault that fails the device self-test of one slot or one worker, from check number `since` on.
 
-    Written "slot=3,check=bad" or "worker=4,check=bad,since=2". Raises ValueError.
+    Written as "slot=3,check=bad" or "worker=4,check=bad,since=2". Raises ValueError for an invalid field.
     """
 
     slot: int | None = None
@@ -69,7 +69,7 @@ class CheckFault:
 
     def __post_init__(self) -> None:
         if (self.slot is None) == (self.worker is None):
-            raise ValueError("check=bad needs slot= or worker=, one of them")
+            raise ValueError("check=bad needs exactly one of slot= and worker=")
         if self.since < 1:
             raise ValueError(f"since must be 1 or more, not {self.since}")
 
@@ -78,17 +78,17 @@ class CheckFault:
         return f"{who},check=bad" + (f",since={self.since}" if self.since > 1 else "")
 
     def strikes(self, worker: int, slot: int, count: int) -> bool:
-        """Whether the `count`th check of this worker on this slot is to fail."""
+        """Return whether check number `count` of this worker on this slot should fail."""
         return count >= self.since and (worker == self.worker if self.slot is None else slot == self.slot)
 
 
 def is_check_fault(text: str) -> bool:
-    """Whether an ordered fault concerns a spare's check."""
+    """Return whether a fault specification targets a spare's self-test."""
     return any(part.partition("=")[0].strip() == "check" for part in text.split(","))
 
 
 def parse_check_fault(text: str) -> CheckFault:
-    """Read "slot=3,check=bad[,since=2]". Raises ValueError."""
+    """Parse "slot=3,check=bad[,since=2]". Raises ValueError."""
     numbers: dict[str, int] = {}
     for part in text.split(","):
         name, _, value = (piece.strip() for piece in part.partition("="))
@@ -96,7 +96,7 @@ def parse_check_fault(text: str) -> CheckFault:
             if value != "bad":
                 raise ValueError(f"fault {text!r}: check must be bad, not {value!r}")
         elif name not in ("slot", "worker", "since") or name in numbers or not value.isdecimal():
-            raise ValueError(f"fault {text!r}: {part.strip()!r} is none of slot=N, worker=N, since=N")
+            raise ValueError(f"fault {text!r}: {part.strip()!r} is not one of slot=N, worker=N, since=N")
         else:
             numbers[name] = int(value)
     try:
@@ -108,7 +108,7 @@ def parse_check_fault(text: str) -> CheckFault:
 
 
 def parse_fault(text: str, *, kind: str = "kill") -> Fault:
-    """Read "rank=2,step=7,at=backward[,kind=stop]"; `kind` is the default. Raises ValueError."""
+    """Parse "rank=2,step=7,at=backward[,kind=stop]", with `kind` as the default. Raises ValueError."""
     fields: dict[str, str] = {}
     for part in text.split(","):
         name, equals, value = (piece.strip() for piece in part.partition("="))
@@ -123,7 +123,7 @@ def parse_fault(text: str, *, kind: str = "kill") -> Fault:
 
 
 def fault_from_mapping(fields: Mapping[str, object], *, kind: str = "kill") -> Fault:
-    """Read one entry of a JSON list of faults, such as {"rank": 2, "step": 7}. Raises ValueError."""
+    """Parse one entry of a JSON fault list, such as {"rank": 2, "step": 7}. Raises ValueError."""
     unknown = sorted(set(fields) - {"rank", "step", "at", "kind"})
     if unknown:
         raise ValueError(f"fault {dict(fields)!r}: unknown name {unknown[0]!r}; known: rank, step, at, kind")

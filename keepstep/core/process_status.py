@@ -1,21 +1,21 @@
-"""How a process ended, as an exit code and in words."""
+"""Convert a process status to an exit code or a description."""
 
 from __future__ import annotations
 
 import signal
 
-OUT_OF_MEMORY = "the kernel ran out of memory"
+OUT_OF_MEMORY = "the kernel ran out of memory"  # stored in ledgers and matched by `accounting.classify`
 
 
 def exit_code_of(status: int | None) -> int:
-    """The shell's exit code for a process status: 128 + signal, and 1 when it is unknown."""
+    """Return the shell exit code for a status: 128 + the signal number if killed, and 1 if unknown."""
     if status is None:
         return 1
     return status if status >= 0 else 128 - status
 
 
 def say_status(status: int | None, oom_killed: bool = False) -> str:
-    """A process status in words; None: nobody was there to see it."""
+    """Describe a process status, which is None if the exit was not observed."""
     why = f" ({OUT_OF_MEMORY})" if oom_killed else ""
     if status is None:
         return "is gone" + why
@@ -25,4 +25,4 @@ def say_status(status: int | None, oom_killed: bool = False) -> str:
         name = signal.Signals(-status).name
     except ValueError:
         name = f"signal {-status}"
-    return f"was ended by {name}" + why
+    return f"was killed by {name}" + why

@@ -1,7 +1,6 @@
-"""The nouns of the protocol: generation, attempt, lineage, vote, verdict.
+"""Value types of the recovery protocol: generations, attempts, lineages, votes and recovery plans.
 
-Values only. Nothing here decides, waits or talks; every other module of Keepstep may use these
-types, and the wire writes them as they are.
+Any package may use them, and the codec serializes them directly.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 TAIL_LENGTH = 16
-_TURNS_DIGITS = 24  # of a digest's 32 hex digits; the others are the step
+_TURNS_DIGITS = 24  # of a digest's 32 hex digits; the rest encode the step
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,11 +24,11 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """Which attempts were applied, in order: a digest, and the newest generations in clear.
+    """The sequence of attempts applied to a state, as a digest plus the most recent generation numbers.
 
-    Two states with the same digest hold the same updates. It is a chained hash of where each generation took over,
-    then the number of steps: another step of one generation costs no hash. `tail` (newest last, at most TAIL_LENGTH)
-    says which of two lineages at the same step is the newer.
+    States with equal digests contain the same updates. The digest is a hash chained over the changes of
+    generation, followed by the step count, so further steps in one generation need no hashing. `tail` (newest
+    last, at most TAIL_LENGTH entries) orders lineages that are at the same step.
     """
 
     digest: str = ""
@@ -37,7 +36,7 @@ class Lineage:
     tail: tuple[int, ...] = ()
 
     def extend(self, attempt: Attempt) -> Lineage:
-        """The lineage after applying `attempt`. Raises ValueError when the step does not follow."""
+        """Return the lineage after applying `attempt`. Raises ValueError if it is not for the next step."""
         if attempt.step != self.step:
             raise ValueError(f"attempt {attempt} does not follow a lineage at step {self.step}")
         generation, step, tail = attempt.generation, self.step + 1, self.tail
@@ -46,23 +45,25 @@ class Lineage:
         else:
             text = f"{self.digest}/{generation}".encode()
             turns = hashlib.blake2b(text, digest_size=_TURNS_DIGITS // 2).hexdigest()
-        if len(tail) < TAIL_LENGTH or tail[0] != generation:  # else all of it is this one
+        if len(tail) < TAIL_LENGTH or tail[0] != generation:  # else it would not change
             tail = (*tail, generation)[-TAIL_LENGTH:]
         return Lineage(f"{turns}{step:08x}", step, tail)
 
     def newness(self) -> tuple[int, ...]:
-        """Sorts lineages of one step: the later generation of the newest attempt wins."""
+        """Return a sort key for lineages at one step. A later generation in the newest attempt sorts higher."""
         return tuple(reversed(self.tail))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Generation:
-    """The numbered map rank -> worker, and who else must take part.
+    """A numbered assignment of ranks to workers.
 
-    `fresh`: the world starts from the script's first line (first start, or a death in setup).
-    `donors`: worker -> rank whose state it holds; a voting source that computes nothing.
-    `planned`: announced ahead by `pending` in the gate (a migration), not by an interrupt.
-    `store`: node whose agent holds this generation's store.
+    Attributes:
+        ranks: The worker of each rank.
+        donors: Worker -> rank whose state it holds. A donor votes and serves state but does not train.
+        planned: It belongs to a migration, and is entered through the commit barrier instead of an interrupt.
+        fresh: All ranks start from the top of the script (the first start, or a restart).
+        store: The node whose agent hosts this generation's rendezvous store.
     """
 
     number: int
@@ -77,7 +78,7 @@ class Generation:
         return (*self.ranks, *self.donors) if self.donors else self.ranks
 
     def rank_of(self, worker: int) -> int | None:
-        """The rank that `worker` plays or, as a donor, holds; None when it is no member."""
+        """Return the rank that `worker` runs or, as a donor, holds. Return None if it is not a member."""
         if worker in self.ranks:
             return self.ranks.index(worker)
         return self.donors.get(worker)
@@ -85,7 +86,7 @@ class Generation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """The newest complete checkpoint that a voter can see: `step` and the lineage it was saved with."""
+    """The newest complete checkpoint that a voter can see, with the lineage it was saved with."""
 
     step: int
     lineage: str
@@ -93,11 +94,13 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote:
-    """What one member holds when it enters a generation.
+    """The state that one member holds when it enters a generation.
 
-    `shard`: identity of the bytes that the member's *rank* must hold (same for replicas).
-    `held_shard`: shard of the state it really has. `step` is None when it has no state.
-    `attempt`: its own complete, unapplied gradients.
+    Attributes:
+        shard: The shard that the member's rank needs. Replicas have the same shard.
+        held_shard: The shard that it actually holds.
+        step: Its committed steps, or None if it has no state.
+        attempt: Its complete gradients, if it has not applied them yet.
     """
 
     worker: int
@@ -111,20 +114,20 @@ class Vote:
 
 
 class Course(enum.StrEnum):
-    """What the verdict tells one member to do."""
+    """One member's part in a recovery plan."""
 
-    KEEP = "keep"  # redo: start the step again from its own record
-    ROLL = "roll"  # apply its own complete gradients, then go on
+    KEEP = "keep"  # retry the step from its own state record
+    ROLL = "roll"  # apply its own complete gradients, then continue
     RECEIVE = "receive"  # take state from members of its replica set
     ROLLBACK = "rollback"  # no consistent live copy: load the named checkpoint
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPlan:
-    """The same at every member: `target` committed steps, then training resumes.
+    """The outcome of a vote, identical on every member: training resumes from `target` committed steps.
 
-    `target` is None exactly when every course is ROLLBACK; `checkpoint` then says to what
-    (None: to the script's start).
+    `target` is None if and only if every course is ROLLBACK. `checkpoint` is then the one to load, or None to
+    restart the script.
     """
 
     target: int | None
@@ -136,10 +139,10 @@ class RecoveryPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatePart:
-    """One part of a rank's state: "parameters", "optimizer state", "buffers", "values", "per rank".
+    """One part of a rank's state: "parameters", "optimizer state", "buffers", "values" or "per rank".
 
-    `identity` is equal at ranks that must hold the same bytes. `dtypes`: bytes by type; `largest`: bytes of
-    the largest tensors by name, a bounded list.
+    `identity` is equal on ranks that must hold the same bytes. `dtypes` gives the bytes per dtype, and
+    `largest` the bytes of the largest few tensors by name.
     """
 
     part: str

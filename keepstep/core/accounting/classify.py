@@ -1,7 +1,9 @@
-"""What one failure was, how it ended and what it cost: a pure function of what the ledger recorded, the same for everybody.
+"""Classify a failure's cause, outcome and cost from the ledger alone, so that anyone can reproduce the
+result.
 
-The rules stand in docs/guarantee.md, in the order of this file. In doubt a failure counts, and counts as one that
-had to be resolved: only what the script itself did, on record, leaves the figure.
+The documentation of the guarantee lists these rules in the same order. When in doubt, a failure counts and is
+covered by the guarantee. Only failures that the script demonstrably caused are excluded. The values of
+`Cause` and `Outcome`, and the strings matched here, appear in ledgers and reports and cannot change.
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-SAME_FAILURES = 3  # so often, at the same step and on more than one slot, it is the script's own
+SAME_FAILURES = 3  # this many identical failures at one step, on several slots, indicate a script bug
 TORN_DOWN_S = 30.0  # Slurm's KillWait
-MOST_RECOMPUTED = 1  # the step that was under way: nobody had finished it
+MOST_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _APPLICATION_XIDS = (13, 31, 43, 45)
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
@@ -51,7 +53,7 @@ class Outcome(enum.StrEnum):
     OPEN = "being repaired"
 
 
-# What the ledger calls a resolution. No version writes `buddy` and `degraded` yet.
+# By the ledger's `resolution` value. No version writes `buddy` or `degraded` yet.
 OUTCOMES = {
     "moved": Outcome.MIGRATED,
     "rebuilt": Outcome.REPLICA,
@@ -70,12 +72,17 @@ KEPT = (Outcome.MIGRATED, Outcome.REPLICA, Outcome.BUDDY, Outcome.RECONNECTED, O
 
 @dataclass(slots=True, kw_only=True)
 class Recorded:
-    """What a ledger holds of one failure.
+    """Everything that a ledger records about one failure.
 
-    `incident`: as its last entry tells it, empty when the job ended without one. `end`: how the job ended, if it
-    ended with this failure. `health`: what the health source said that the policy acted on. `kernel`: lines of
-    the kernels of its nodes. `places`: node and slot of each worker. `step_s`: seconds that a step took before it.
-    `uncounted_s`: how long training that ended unheard had gone on; how many steps that were, no entry says.
+    Attributes:
+        incident: Its last incident entry, or empty if the job ended without one.
+        end: The job's end entry, if this failure ended the job.
+        health: The signal that the policy acted on.
+        kernel: Kernel log lines from the affected nodes.
+        places: Worker -> (node, slot).
+        step_s: The average step time before the failure.
+        uncounted_s: Training time before a ledger that stops without an end entry. The number of steps is
+            unknown.
     """
 
     number: int | None
@@ -101,10 +108,15 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Classified:
-    """`because`: the fact that told the cause. `counted`: it was a failure at all. `supported`: it had to be resolved.
+    """The classification of one failure.
 
-    `at_most`: what was lost depends on the script's own checkpoint, which no ledger knows; the figures are the
-    most that it can have been; with 0 `steps_lost` all of them were, and no entry counts them. `wasted_gpu_s`: one GPU a rank.
+    Attributes:
+        because: The evidence for the cause.
+        counted: It counts as a failure.
+        supported: The guarantee covers it.
+        wasted_gpu_s: Assumes one GPU per rank.
+        at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
+            If `steps_lost` is also 0, an unknown number of steps was lost.
     """
 
     cause: Cause
@@ -122,7 +134,7 @@ class Classified:
 
 
 def classify(seen: Recorded) -> Classified:
-    """Cause, outcome, cost, and whether it counts."""
+    """Return a failure's cause, outcome and cost, and whether it counts."""
     recorded = _cause(seen)
     cause, confidence, because = _corrected(seen) or recorded
     outcome = _outcome(seen)
@@ -150,9 +162,10 @@ def classify(seen: Recorded) -> Classified:
 
 
 def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
-    """What people asked for, and what left nothing to repair, is none, as long as it went well.
+    """Return whether it counts as a failure. Requested stops and successful requested migrations do not.
 
-    `causes`: the recorded one and what a correction says, which takes no failure out. `denied`: one says that it went wrong.
+    `causes` holds both the recorded and the corrected cause, so a correction cannot remove a failure.
+    `denied` means that a correction marks it as unresolved.
     """
     if outcome is Outcome.OPEN:
         return False
@@ -168,7 +181,7 @@ def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied:
 
 
 def _torn_down(seen: Recorded) -> bool:
-    """The job was told to end, and its processes or their connections went first; what began long before is no part of it."""
+    """Return whether the incident was only a side effect of stopping the job, and did not begin long before."""
     told = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in seen.victims)
     return told and float(seen.incident.get("total_s") or 0.0) <= TORN_DOWN_S
 
@@ -180,7 +193,7 @@ def _outcome(seen: Recorded) -> Outcome:
         return Outcome.OPEN
     found = OUTCOMES.get(str(seen.incident.get("resolution")), Outcome.LOST)
     if found is Outcome.AFTER_TRAINING and seen.end.get("exit_code", 0):
-        return Outcome.LOST  # what the script does behind its last step was not done
+        return Outcome.LOST  # the script's code after the last step did not complete
     return found
 
 
@@ -196,7 +209,7 @@ _OF_SOURCE = {
 
 
 def _corrected(seen: Recorded) -> Finding | None:
-    """A correction is nobody's measurement: its confidence never takes a failure out of the figure."""
+    """Return the latest corrected cause. Its confidence is MEDIUM, so it cannot exclude a failure."""
     told = [one for one in seen.corrections if one.get("cause") in list(Cause)]
     if not told:
         return None
@@ -208,7 +221,7 @@ def _corrected(seen: Recorded) -> Finding | None:
 
 
 def _cause(seen: Recorded) -> Finding:
-    """The first rule that applies, from the plainest evidence to the weakest."""
+    """Apply the first matching rule, from the strongest evidence to the weakest."""
     if not seen.incident:
         return _of_end(seen.end)
     if seen.health:
@@ -224,11 +237,11 @@ def _cause(seen: Recorded) -> Finding:
     for line in seen.kernel:
         xid = _XID.search(line)
         if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _MACHINE.search(line):
-            return Cause.HARDWARE, MEDIUM, f"the kernel: {line}"
+            return Cause.HARDWARE, MEDIUM, f"kernel log: {line}"
     if seen.blame.get("kind") in ("mismatch", "deadlock"):
         return Cause.SOFTWARE, MEDIUM, str(seen.blame.get("text"))
     reason, kind = str(seen.incident.get("reason", "")), seen.incident.get("cause")
-    if kind == "migration" and seen.victims:  # the target's death: nobody had asked for that
+    if kind == "migration" and seen.victims:  # the migration was requested, but its target's death was not
         reason, kind = str(seen.victims[0].get("reason", "")), seen.victims[0].get("cause")
     match kind:
         case "migration":
@@ -247,7 +260,7 @@ def _cause(seen: Recorded) -> Finding:
 
 
 def _of_end(end: Mapping[str, Any]) -> Finding:
-    """The job ended with a failure that was no incident."""
+    """Classify a job that failed without an incident."""
     reason, by = str(end.get("reason", "")), end.get("by")
     if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
         return Cause.SOFTWARE, HIGH, reason
@@ -255,7 +268,9 @@ def _of_end(end: Mapping[str, Any]) -> Finding:
 
 
 def _same_again(seen: Recorded) -> Finding | None:
-    """New processes on other slots that end in the same way at the same step. SIGKILL is always sent by somebody."""
+    """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
+    outside.
+    """
     same: dict[tuple[Any, ...], list[int]] = {}
     for victim in seen.victims:
         if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
@@ -281,12 +296,12 @@ def _of_suspicion(seen: Recorded, reason: str) -> Finding:
     worker = str(seen.victims[0]["worker"]) if seen.victims else ""
     state = ((seen.incident.get("evidence") or {}).get(worker) or {}).get("state")
     if state == "T":
-        return Cause.OPERATOR, MEDIUM, f"somebody stopped the process: {reason}"
+        return Cause.OPERATOR, MEDIUM, f"the process was stopped by a signal: {reason}"
     return Cause.HOST, MEDIUM if state == "D" else LOW, reason
 
 
 def _of_death(victim: Mapping[str, Any], reason: str) -> Finding:
-    """By the exit status: who ended the process, or what it did to itself."""
+    """Classify a death by its exit status."""
     if OUT_OF_MEMORY in reason:
         return Cause.HOST, MEDIUM, reason
     status = victim.get("status")

@@ -1,7 +1,7 @@
-"""The guarantee as figures: how many failures cost no progress, of all and of those that had to be resolved, year by year.
+"""Compute the share of failures resolved without lost progress, overall and per contract year.
 
-Pure. What counts was decided by `failures`; here it is only counted. No figure leaves a failure out that another
-one beside it does not show.
+`classify` decides what counts. Every rate that excludes some failures is reported beside one that includes
+them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from keepstep.core.accounting.job_history import JobHistory
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """What was agreed: shares from 0 to 1. `start_s`: in the first day of the contract; None: of the first job."""
+    """The contract terms. `target` and `credit` are shares from 0 to 1.
+
+    `start_s` is a time on the first day of the contract, or None to start with the first job.
+    """
 
     target: float = 0.90
     credit: float = 0.25
@@ -33,7 +36,7 @@ class Terms:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """One failure of one job; `ledger`: its place in the report's list of ledgers."""
+    """One failure of one job. `ledger` is an index into the report's list of ledgers."""
 
     ledger: int
     job: str
@@ -43,13 +46,13 @@ class Failure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tally:
-    """Failures and those of them that were resolved: all, and the supported ones."""
+    """Counts of total and resolved failures, both for all failures and for supported ones."""
 
     failures: int
     resolved: int
     supported: int
     resolved_supported: int
-    moved_ahead: int  # of the resolved ones: moved away on a warning, before anything had failed
+    moved_ahead: int  # resolved by migrating on a warning, before anything failed
 
     @classmethod
     def of(cls, failures: Sequence[Failure]) -> Tally:
@@ -79,16 +82,17 @@ class Tally:
 
 
 def share(part: float, whole: float) -> float | None:
-    """None where there is nothing to have a share of."""
+    """Return `part / whole`, or None if `whole` is 0."""
     return part / whole if whole else None
 
 
 def report(
     histories: Sequence[JobHistory], terms: Terms, from_s: float, to_s: float, now_s: float
 ) -> dict[str, Any]:
-    """Everything that a report shows, as JSON takes it. Failures that began in [from_s, to_s) count (Unix time).
+    """Return the report as JSON data, for failures that began in [from_s, to_s) in Unix time.
 
-    A contract year is judged from its first day on, whatever `from_s` leaves out. `gpu_time` and `node_uptime` are of whole jobs.
+    A contract year is always evaluated from its first day, regardless of `from_s`. `gpu_time` and
+    `node_uptime` cover whole jobs.
     """
     known = [
         Failure(ledger=place, job=history.job, recorded=one, classified=classify(one))
@@ -132,9 +136,9 @@ def report(
 
 
 def _gpu_time(histories: Sequence[JobHistory]) -> dict[str, Any]:
-    """One GPU a rank: seconds of whole jobs, what failures cost of them, and the share that they left.
+    """Return the total, wasted and kept GPU time of whole jobs, assuming one GPU per rank.
 
-    `at_least`: more may have been kept, by a checkpoint that no ledger knows.
+    `at_least` means that the script's own checkpoints may have preserved more.
     """
     all_s = sum(history.world_size * (history.last_s - history.begun_s) for history in histories)
     found = [classify(one) for history in histories for one in history.failures]
@@ -150,9 +154,9 @@ def _gpu_time(histories: Sequence[JobHistory]) -> dict[str, Any]:
 def _years(
     failures: Sequence[Failure], terms: Terms, start: date, from_s: float, until_s: float
 ) -> list[dict[str, Any]]:
-    """Each contract year that has begun and was not over at `from_s`; what lies before the contract is in none.
+    """Evaluate each contract year that overlaps the period. Failures before the contract are in no year.
 
-    `credit`: what the year costs if it ends as it stands; `credit_due`: nothing before it is over.
+    `credit` is the credit if the year ended now, and `credit_due` is 0 until the year is over.
     """
     years: list[dict[str, Any]] = []
     for number in count():
@@ -180,7 +184,7 @@ def _years(
 
 
 def _later(start: date, years: int) -> date:
-    """The same day, years later; a 29 February becomes the 28th where there is none."""
+    """Return the same date `years` later. 29 February becomes the 28th in a common year."""
     try:
         return start.replace(year=start.year + years)
     except ValueError:
@@ -192,12 +196,12 @@ def _midnight_s(day: date) -> float:
 
 
 def moment(time_s: float) -> str:
-    """A Unix time as people and programs read it, UTC."""
+    """Format a Unix time as ISO 8601 in UTC."""
     return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _line(failure: Failure) -> dict[str, Any]:
-    """One failure with its evidence: where in which ledger it stands, and what decided."""
+    """Return the report row of one failure, with its ledger entries and the evidence for its cause."""
     seen, found = failure.recorded, failure.classified
     return {
         "ledger": failure.ledger,

@@ -1,7 +1,7 @@
-"""A job's ledger read for its failures: each with all that was recorded of it, and how long nodes were there.
+"""Extract a job's failures and node uptime from its ledger, for `classify` to evaluate.
 
-It judges nothing (`failures` does). A ledger without an end whose writer has been silent for too long tells of
-a failure as well: a running controller writes its head every hour.
+A running controller writes to its ledger every hour, so a ledger that stopped long ago without an end entry
+also counts as a failure.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ Line = tuple[int, float, str, Mapping[str, Any]]  # sequence, Unix time in secon
 
 @dataclass(slots=True, kw_only=True)
 class NodeTime:
-    """Seconds that nodes belonged to the job, and those of them that they were lost."""
+    """Total seconds that nodes belonged to the job, and how many of them they were down."""
 
     member_s: float = 0.0
     down_s: float = 0.0
     _since: dict[str, tuple[bool, float]] = field(default_factory=dict)  # node -> (up, since)
 
     def turn(self, node: str, up: bool | None, now_s: float) -> None:
-        """From now on the node is up, down, or (None) no part of the job."""
+        """Record that a node is now up, down or (None) no longer part of the job."""
         if node in self._since:
             was_up, since_s = self._since.pop(node)
             self.member_s += now_s - since_s
@@ -40,7 +40,7 @@ class NodeTime:
 
 @dataclass(slots=True, kw_only=True)
 class JobHistory:
-    """`ended`: by an entry that says so. Times are Unix times in seconds."""
+    """The history of one job, in Unix time. `ended` is True if the ledger has an end entry."""
 
     job: str = ""
     world_size: int = 0
@@ -53,7 +53,7 @@ class JobHistory:
 
 
 def read_history(lines: Iterable[Line], as_of_s: float) -> JobHistory:
-    """All failures of one ledger, oldest first. `as_of_s`: when this is asked."""
+    """Read a ledger's failures, oldest first. `as_of_s` is the time of the query."""
     reader = _Reader()
     for line in lines:
         reader.take(*line)
@@ -66,8 +66,8 @@ class _Reader:
         self._by_number: dict[int, Recorded] = {}
         self._signals: list[Mapping[str, Any]] = []
         self._places: dict[int, tuple[str, int]] = {}
-        self._world_s = 0.0  # when the script was started (again)
-        self._stalled_s = 0.0  # since then
+        self._world_s = 0.0  # when the script last started
+        self._stalled_s = 0.0  # time in incidents since then
         self._last = 0
 
     def take(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
@@ -112,9 +112,9 @@ class _Reader:
                 self.history.nodes.turn(str(victim["node"]), False, time_s)
 
     def _signal_of(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The signal for which the policy gave a rank up or moved it: both tell its reason.
+        """Return the signal that made the policy rebuild or migrate a rank, found by its reason text.
 
-        Another rank's death during the move is not put on it.
+        The death of another rank during the migration is not attributed to it.
         """
         lost = {victim.get("rank") for victim in body.get("victims") or ()}
         moves = (body.get("evidence") or {}).get("moves") or ()
@@ -176,11 +176,11 @@ class _Reader:
         )
 
     def _trained_s(self, now_s: float) -> float:
-        """Since the script began, without its incidents; 0.0 when nobody knows."""
+        """Return the time since the script started, excluding incidents, or 0.0 if unknown."""
         return max(0.0, now_s - self._world_s - self._stalled_s) if self._world_s else 0.0
 
     def _pace(self, now_s: float, steps: int) -> float:
-        """Seconds a step, on average since the script began; 0.0 when nobody knows."""
+        """Return the average step time since the script started, or 0.0 if unknown."""
         return self._trained_s(now_s) / steps if steps else 0.0
 
     def finish(self, as_of_s: float) -> JobHistory:
@@ -188,7 +188,7 @@ class _Reader:
         history.nodes.close(history.last_s)
         silent = not history.ended and as_of_s - history.last_s > SILENT_S
         if silent:
-            reason = "the ledger ends without an end: its controller was never heard of again"
+            reason = "the ledger has no end entry: its controller stopped writing and never returned"
             newest = history.failures[-1] if history.failures else None
             if newest is not None and not newest.closed:
                 newest.incident = {**newest.incident, "resolution": "unresolved"}

@@ -1,4 +1,4 @@
-"""Agents that join, come back, or stay away: which processes live, and what they must hear again."""
+"""Handle agents that join, rejoin or are lost: reconcile their workers and resend missed commands."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     known = state.members.workers
     for number in event.workers:
         if number not in known:
-            # Its number is spent, whoever it is; it takes no slot that is known here.
+            # Reserve the unknown worker's number. Its slot is unknown.
             state.members.adopt(Worker(number=number, node=event.node, slot=-1))
-            state.kill(number, f"worker {number} is in no ledger")
+            state.kill(number, f"worker {number} is not in the ledger")
             continue
         known[number].pid = event.pids.get(number, known[number].pid)
         if not known[number].alive:
@@ -32,14 +32,14 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     for number in event.exited:
         given_up = known.get(number)
         if given_up is not None and not given_up.alive and given_up.status is None:
-            given_up.status = event.exited[number]  # it had ended where nobody could hear of it
+            given_up.status = event.exited[number]  # it exited while its agent was unreachable
     missing = [w for w in state.members.of_node(event.node) if w.number not in event.workers]
     for worker in missing:
         status = event.exited.get(worker.number)
-        text = f"{say_status(status)} while its agent was away"
+        text = f"{say_status(status)} while its agent was disconnected"
         process_lost(state, worker, status, text, now_s, "death")
     node_is_here(state, event.node, now_s)
-    has_left(state, event.node)  # should it still be about to leave, it says so again
+    has_left(state, event.node)  # if it is still shutting down, it announces that again
     fills_known(state, event.node, event.fills)
     _tell_again(state, event.node)
     tell_joined(state, event.node, now_s)
@@ -47,20 +47,22 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
 
 
 def slots_are_back(state: JobState, now_s: float) -> None:
-    """A node is heard, for the first time or again: spares may be missing for want of its slots."""
-    if state.newest is not None and not state.restarting and state.incident is None:  # its end sees to it
+    """Schedule new spares when a node's slots become available."""
+    if (
+        state.newest is not None and not state.restarting and state.incident is None
+    ):  # else done when it closes
         refill_later(state, now_s)
 
 
 def _tell_again(state: JobState, node: str) -> None:
-    """What was said while the agent could not hear, said again; a new one has yet to hear who is where."""
+    """Resend the commands that an agent may have missed while it was disconnected."""
     forget_copies(state, node)
     for worker in state.members.of_node(node):
         fenced = worker.standing is Standing.PLAYING and (
             worker.number not in state.places or state.restarting
         )
         if worker.node == node and worker.standing is Standing.ENDING:
-            state.kill(worker.number, f"worker {worker.number} should have ended")
+            state.kill(worker.number, f"worker {worker.number} should already have exited")
         elif worker.node == node and fenced:
             state.kill(worker.number, f"worker {worker.number} is fenced")
         elif worker.node == node and worker.standing is Standing.PARKED:
@@ -70,12 +72,12 @@ def _tell_again(state: JobState, node: str) -> None:
 
 
 def _take_back(state: JobState, worker: Worker, now_s: float) -> None:
-    """It was given up with its node and is alive after all: of use only while its rank has no other player."""
+    """Handle a worker that was declared lost but is alive. It is kept only if it has not been replaced."""
     worker.standing = Standing.PLAYING
     if not state.is_member(worker.number):
-        state.kill(worker.number, f"worker {worker.number} was given up with its node")
+        state.kill(worker.number, f"worker {worker.number} was declared lost with its node")
         return
-    reason = f"it came back with {worker.node} before anybody had taken its rank over"
+    reason = f"it rejoined with {worker.node} before it was replaced"
     state.say(f"{state.name(worker.number)}: {reason}")
     if state.complaint is None:
         state.complaint = Complaint(
@@ -88,13 +90,13 @@ def _take_back(state: JobState, worker: Worker, now_s: float) -> None:
 
 
 def _know(state: JobState, event: AgentJoined) -> None:
-    """The node's facts; written down when they are new, so that a later controller knows them."""
+    """Register a node, and persist new labels or addresses for later controllers."""
     node = state.nodes.get(event.node)
     if node is None or (node.labels, node.peer) != (event.labels, event.peer):
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
     elif node.link is not Link.CONNECTED and event.node not in state.absent:
-        state.say(f"the agent of {event.node} is connected again")
+        state.say(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeFacts(name=event.node, labels=event.labels, peer=event.peer)
     state.link(facts, Link.CONNECTED)
     if (place := facts.place) is not None:
@@ -108,7 +110,7 @@ def _know(state: JobState, event: AgentJoined) -> None:
 def node_lost(
     state: JobState, node: str, reason: str, now_s: float, first_evidence_s: float | None = None
 ) -> None:
-    """Give up a node and every worker on it; all its ranks are victims of one incident."""
+    """Declare a node and all of its workers lost. Its ranks become victims of one incident."""
     if node in state.nodes:
         state.link(state.nodes[node], Link.LOST)
     if node not in state.members.slots and not state.has_workers(node):
@@ -122,19 +124,19 @@ def node_lost(
     state.members.withdraw(node)
     fills_known(state, node, {})
     for worker in state.members.of_node(node):
-        text = f"is lost with node {node} ({reason})"
+        text = f"was lost with node {node} ({reason})"
         process_lost(state, worker, None, text, now_s, "node", first_evidence_s)
     state.links.forget(node)
     node_is_missing(state, now_s)
 
 
 def miss_absent(state: JobState, now_s: float) -> None:
-    """After a controller's restart every agent must come back in time; else its node is lost."""
+    """Declare lost the nodes whose agents do not rejoin in time after a controller restart."""
     if not state.absent:
         state.absent_until_s = None
     elif state.absent_until_s is None:
         state.absent_until_s = now_s + state.config.agent_wait_s
     elif now_s >= state.absent_until_s:
         for node in sorted(state.absent):
-            reason = f"its agent did not come back within {state.config.agent_wait_s:.0f} s"
+            reason = f"its agent did not reconnect within {state.config.agent_wait_s:.0f} s"
             node_lost(state, node, reason, now_s)

@@ -1,8 +1,8 @@
-"""The rank that stood outside the collective in which the others waited: found by counting alone.
+"""Find the rank that is missing from a collective by comparing collective counts.
 
-Every rank shows how many collectives it has entered in each of its groups, and which. A rank waits for
-the members of a group that have not entered its newest open collective; whoever is waited for and waits
-for nobody is the one. It does not know why that rank stayed away, and it decides nothing.
+Each rank reports which collectives it has entered in each group. A rank waits for the members that have not
+entered its open collective. A rank that is waited for but is not waiting itself is the culprit. This module
+does not determine why it is missing.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ _BEFORE_GATE = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DON
 # Operations whose tensors have the same size at every member; others (all-to-all, scatter) need not.
 _SAME_SIZE = frozenset({"allreduce", "broadcast", "all_gather_single", "_allgather_base", "reduce"})
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all"}
-_NAMED = 4  # ranks named in a sentence; more are counted
+_NAMED = 4  # ranks listed in a message; the rest are counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallView:
-    """One collective that a rank entered. `open`: nobody has seen it end (or it failed)."""
+    """One collective that a rank entered. `open` means that it failed or was not seen to complete."""
 
     sequence: int
     operation: str
     bytes: int = 0
     open: bool = False
-    peer: int | None = None  # of a send or receive: the other rank, within the group
+    peer: int | None = None  # for a send or receive: the other side's rank within the group
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
-    """A rank's view of one group. `identity` is the same at every member; oldest call first."""
+    """A rank's view of one process group. `identity` is equal on all members, and `calls` is oldest first."""
 
     identity: str
     label: str
@@ -46,7 +46,7 @@ class GroupView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankView:
-    """What is known of one rank at the moment of failure. `at`: where its main thread was."""
+    """One rank's state at the time of a failure. `at` is the code location of its main thread."""
 
     rank: int
     worker: int
@@ -62,7 +62,10 @@ class RankView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """`kind`: "failure", "outsider", "mismatch", "deadlock" or "nobody"; `ranks`: the guilty; `text`: one sentence."""
+    """A diagnosis: one sentence (`text`) and the `ranks` at fault.
+
+    `kind` is "failure", "outsider" (a rank is missing from a collective), "mismatch", "deadlock" or "nobody".
+    """
 
     kind: str
     text: str
@@ -74,7 +77,7 @@ class Finding:
     at: Mapping[int, str] = field(default_factory=dict)
 
     def body(self) -> dict[str, Any]:
-        """As the ledger keeps it."""
+        """Return the JSON form for the ledger."""
         return {
             "kind": self.kind,
             "text": self.text,
@@ -99,10 +102,10 @@ class _Wait:
 
 
 def find_outsider(views: Iterable[RankView]) -> Finding:
-    """Who stood outside. `views`: one of each rank that can be asked, all of one generation."""
+    """Find the ranks that block the others. `views` has one entry per reachable rank, from one generation."""
     ranks = {view.rank: view for view in views}
     if len(ranks) < 2:
-        return Finding(kind="nobody", text="too few ranks showed their collectives to compare them")
+        return Finding(kind="nobody", text="too few ranks reported their collectives for a comparison")
     if (mismatch := _mismatch(ranks)) is not None:
         return mismatch
     waits = _waits(ranks)
@@ -116,7 +119,7 @@ def find_outsider(views: Iterable[RankView]) -> Finding:
     return _nobody(ranks)
 
 
-# ---- who waits for whom -------------------------------------------------------------------------
+# ---- the wait graph ------------------------------------------------------------------------------
 
 
 def wait_graph(views: Iterable[RankView]) -> dict[int, frozenset[int]]:
@@ -142,7 +145,7 @@ def _waits(ranks: Mapping[int, RankView]) -> list[_Wait]:
 
 
 class _Absent:
-    """Who is missing in one collective or gate: asked once by each rank that waits, worked out once."""
+    """The ranks missing from each collective or commit barrier. Cached, because every waiting rank asks."""
 
     def __init__(
         self, ranks: Mapping[int, RankView], members: Mapping[str, Mapping[int, tuple[int, GroupView]]]
@@ -170,7 +173,7 @@ class _Absent:
 
 
 def _members(ranks: Mapping[int, RankView]) -> dict[str, dict[int, tuple[int, GroupView]]]:
-    """Group -> rank in the group -> (rank, its view)."""
+    """Return group -> rank within the group -> (global rank, its view)."""
     found: dict[str, dict[int, tuple[int, GroupView]]] = {}
     for view in ranks.values():
         for group in view.groups:
@@ -179,7 +182,7 @@ def _members(ranks: Mapping[int, RankView]) -> dict[str, dict[int, tuple[int, Gr
 
 
 def _gate_wait(view: RankView, absent: _Absent) -> _Wait | None:
-    """The gate is a collective of all ranks, told by phase and step alone."""
+    """Return a rank's wait in the commit barrier, which is inferred from phases and steps."""
     if view.phase != GATE_PHASE:
         return None
     missing = absent.in_gate(view.step)
@@ -187,7 +190,7 @@ def _gate_wait(view: RankView, absent: _Absent) -> _Wait | None:
 
 
 def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait | None:
-    """The first open collective that not every member has entered."""
+    """Return the first open collective that some member has not entered."""
     for call in group.calls:
         if call.open and call.peer is None:
             missing = absent.in_collective(group.identity, call.sequence)
@@ -199,7 +202,7 @@ def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait
 def _paired_waits(
     view: RankView, group: GroupView, members: Mapping[int, tuple[int, GroupView]]
 ) -> list[_Wait]:
-    """Open sends and receives whose other side has fewer of the answering kind."""
+    """Return the open sends and receives that the peer has not matched."""
     found = []
     for kind, answer in (("recv", "send"), ("send", "recv")):
         open_calls = [call for call in group.calls if call.operation == kind and call.open]
@@ -214,11 +217,11 @@ def _paired_waits(
     return found
 
 
-# ---- what to say --------------------------------------------------------------------------------
+# ---- findings ------------------------------------------------------------------------------------
 
 
 def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set[int]) -> Finding:
-    """Name those that the most waits lead to, in the collective in which the most stood."""
+    """Report the ranks missing from the collective in which the most ranks are waiting."""
     direct = [wait for wait in waits if guilty.intersection(wait.missing)]
     places = Counter((wait.label, wait.operation, wait.sequence) for wait in direct)
     (label, operation, sequence), _ = max(places.items(), key=lambda entry: (entry[1], -entry[0][2]))
@@ -228,9 +231,12 @@ def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set
     named = tuple(sorted(guilty.intersection(*{wait.missing for wait in here}) or guilty))
     waiting = tuple(sorted({wait.rank for wait in here}))
     indirect = sorted({wait.rank for wait in waits} - set(waiting))
-    text = f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which {_count(waiting)} waited"
+    text = (
+        f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which "
+        f"{_count(waiting)} waited"
+    )
     if indirect:
-        text += f" ({_count(indirect)} more waited for those)"
+        text += f" ({_count(indirect)} waited indirectly)"
     at = {rank: ranks[rank].at for rank in named if ranks[rank].at}
     return Finding(
         kind="outsider",
@@ -259,7 +265,7 @@ def _where(ranks: Mapping[int, RankView], named: Sequence[int]) -> str:
 
 
 def _mismatch(ranks: Mapping[int, RankView]) -> Finding | None:
-    """The lowest number of a group at which the members called different things."""
+    """Find the first collective of a group in which its members made different calls."""
     for members in _members(ranks).values():
         by_sequence: dict[int, dict[int, CallView]] = {}
         for rank, group in members.values():
@@ -286,8 +292,9 @@ def _differing(
     others = tuple(sorted(set(calls) - set(odd)))
     theirs = calls[odd[0]]
     text = (
-        f"the ranks do not call the same: as number {sequence} of group {label} {name_ranks(odd)} called "
-        f"{_describe(_kind(theirs))}, {name_ranks(others)} {_describe(usual)}: a mistake of the script"
+        f"mismatched collectives: in call {sequence} of group {label}, {name_ranks(odd)} called "
+        f"{_describe(_kind(theirs))} but {name_ranks(others)} called {_describe(usual)}, which is a "
+        "bug in the script"
     )
     return Finding(
         kind="mismatch",
@@ -320,7 +327,7 @@ def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
     more = f" (and {len(told) - _NAMED} more)" if len(told) > _NAMED else ""
     return Finding(
         kind="deadlock",
-        text=f"the ranks wait for each other: {'; '.join(told[:_NAMED])}{more}",
+        text=f"the ranks are deadlocked: {'; '.join(told[:_NAMED])}{more}",
         ranks=involved,
         waiting=involved,
         at={rank: ranks[rank].at for rank in involved[:_NAMED] if ranks[rank].at},
@@ -330,15 +337,13 @@ def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
 def _nobody(ranks: Mapping[int, RankView]) -> Finding:
     in_gate = [view for view in ranks.values() if view.phase == GATE_PHASE]
     if len(in_gate) == len(ranks):
-        return Finding(
-            kind="nobody", text=f"nobody stood outside: every rank was in the gate of step {in_gate[0].step}"
-        )
-    return Finding(kind="nobody", text="nobody stood outside a collective in which others waited")
+        return Finding(kind="nobody", text=f"all ranks reached the commit barrier at step {in_gate[0].step}")
+    return Finding(kind="nobody", text="no rank was missing from a collective in which others waited")
 
 
 def _name(label: str, operation: str, sequence: int) -> str:
     if operation == "gate":
-        return f"the gate of step {sequence}"
+        return f"the commit barrier of step {sequence}"
     name = _NAMES.get(operation, operation)
     if operation in ("send", "recv"):
         return f"{'receive' if operation == 'recv' else 'send'} in group {label}"

@@ -1,10 +1,9 @@
-"""When is a living worker given up? The judgement of one node's agent, from samples of its workers.
+"""Detect stopped and hung workers from the samples that a node's agent takes.
 
-A worker is suspected when it is stopped (state T), or when it makes no progress in CPU, I/O and
-collectives for longer than the hang timeout, while others wait for it, or when what it
-says of itself cannot be true. Slow is not
-dead: whoever computes, reads or writes makes progress, or lets others compute for it. It does not know how samples are taken,
-and it kills nobody.
+A worker is suspected if it is stopped (state T), if it reports impossible values, or if it shows no CPU, I/O
+or collective activity for longer than the hang timeout while other ranks wait for it. A slow worker is not
+suspected: any computation or I/O counts as progress, as does computation by its child processes. This module
+only reports suspicions.
 """
 
 from __future__ import annotations
@@ -15,28 +14,31 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-STOPPED = "T"  # "t" is a debugger's stop: somebody is looking, that is no failure
+STOPPED = "T"  # lowercase "t" is a debugger stop, which is not a failure
 BLOCKED_IN_KERNEL = "D"
 DEFAULT_HANG_TIMEOUT_S = 600.0
 # Scripts download, evaluate and save in these phases, so a short hang timeout does not apply.
 PATIENT_PHASES = frozenset({"SETUP", "ASIDE"})
 # More CPU time than a stack dump takes: the worker is computing again.
 RESUMED_CPU_S = 0.1
-# Here nobody can wait for the worker.
+# In these phases no other rank can be waiting for the worker.
 IDLE_PHASES = frozenset({"WAITING", "PARKED", "DONE"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VitalsConfig:
-    """Limits of patience. Raises ValueError when one makes no sense.
+    """Thresholds of hang detection. Raises ValueError for an invalid value.
 
-    `stopped_s`: how long in state T. `hang_timeout_s`: how long a worker may be idle while others wait for it; 0 means
-    no limit, and None the larger of `floor_s` and `pace_factor` times the longest recent step. `patience_s`: the least
-    limit in `PATIENT_PHASES` and during uninterruptible I/O.
-    `repeat_s`: a suspicion that lasts is told again, since a crashed controller may have lost it.
-    `largest_gap_s`: time between two samples beyond this was not watched and counts for nothing.
-    `doubt_s`: silence after which the worker's other processes are looked at, too (a compiler, a simulator); they work
-    for it when they use `least_kin_share` of a core together, since a monitor uses some all the time.
+    Attributes:
+        stopped_s: How long a worker may stay in state T.
+        hang_timeout_s: How long it may be inactive while others wait. 0 disables the limit. None uses the
+            larger of `floor_s` and `pace_factor` times the longest recent step.
+        patience_s: The minimum limit in `PATIENT_PHASES` and during uninterruptible I/O.
+        largest_gap_s: A longer gap between samples counts as unobserved time and resets detection.
+        repeat_s: Interval for repeating a suspicion, which a crashed controller may have lost.
+        doubt_s: Inactivity after which child processes, such as a compiler, are also sampled.
+        least_kin_share: Share of one core that the children must use together to count as progress. It is
+            above zero because monitoring processes always use some.
     """
 
     stopped_s: float = 0.5
@@ -57,18 +59,24 @@ class VitalsConfig:
         if self.hang_timeout_s is not None and not self.hang_timeout_s >= 0:
             raise ValueError(f"hang_timeout_s must be at least 0, not {self.hang_timeout_s}")
         if self.floor_s < 10.0:
-            raise ValueError(f"floor_s must be at least 10 s, not {self.floor_s}: slow is not dead")
+            raise ValueError(
+                f"floor_s must be at least 10 s, not {self.floor_s}: slow workers would be killed"
+            )
         if self.stopped_s <= 0 or self.pace_factor < 1 or self.patience_s <= 0:
             raise ValueError("stopped_s and patience_s must be above 0, and pace_factor at least 1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """One look at one worker. `phase`: name of its page's phase. `others_wait`: they wait for it.
+    """One sample of one worker.
 
-    `state`: the letter of /proc/PID/stat; `cpu_s` and `io_bytes` only ever grow, over all its threads.
-    `kin_cpu_s`: of all processes that it started; None when nobody looked (see `VitalsMachine.in_doubt`).
-    `lie`: what it says of itself and cannot be true, in words.
+    Attributes:
+        state: The state letter from /proc/PID/stat.
+        cpu_s: Cumulative over all threads, as is `io_bytes`.
+        phase: The phase name from its shared-memory segment.
+        others_wait: Other ranks are waiting for it.
+        kin_cpu_s: CPU time of its descendants, or None if not sampled (see `VitalsMachine.in_doubt`).
+        lie: A description of an impossible value that the worker reported, if any.
     """
 
     worker: int
@@ -86,19 +94,20 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspicion:
-    """A worker to give up, with what was seen; `since_s` is the first evidence (caller's clock)."""
+    """A worker that should be declared lost. `since_s` is the first evidence, on the caller's clock."""
 
     worker: int
     reason: str
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
-    sample: Sample | None = None  # progress since this sample refutes the suspicion; None: nothing does
+    sample: Sample | None = None  # progress since this sample refutes the suspicion; None: irrefutable
 
 
 @dataclass(slots=True)
 class _Watch:
-    """What is remembered of one worker: its last progress, since when it is stopped, and when its other processes were
-    first looked at since, with what they had used."""
+    """Per-worker tracking: its last progress, when it stopped, and the first (time, CPU) sample of its
+    children.
+    """
 
     mark: Sample
     mark_s: float
@@ -110,7 +119,7 @@ class _Watch:
 
 
 class VitalsMachine:
-    """Suspicion rules of one node: `step` takes all workers' samples of one moment."""
+    """The hang detector of one node. `step` takes simultaneous samples of all workers."""
 
     def __init__(self, config: VitalsConfig | None = None) -> None:
         self.config = config or VitalsConfig()
@@ -119,9 +128,9 @@ class VitalsMachine:
         self._last_s: float | None = None
 
     def step(self, samples: Sequence[Sample], now_s: float) -> list[Suspicion]:
-        """Look at every worker that still lives. `now_s` never goes back."""
+        """Check every live worker and return the suspicions to report. `now_s` must not decrease."""
         if self._last_s is not None and now_s - self._last_s > self.config.largest_gap_s:
-            # The agent itself (or the machine) stood still: silence meanwhile proves nothing.
+            # The agent or the machine was paused, so inactivity in that time proves nothing.
             self._watches.clear()
         self._last_s = now_s
         self._watches = {s.worker: self._watches[s.worker] for s in samples if s.worker in self._watches}
@@ -143,13 +152,13 @@ class VitalsMachine:
         return found
 
     def in_doubt(self, now_s: float) -> frozenset[int]:
-        """The workers that have been silent for a while: their next samples tell of their other processes, too."""
+        """Return the workers that have been inactive long enough for their children to be sampled too."""
         return frozenset(
             number for number, watch in self._watches.items() if now_s - watch.mark_s >= self.config.doubt_s
         )
 
     def silence_limit_s(self, sample: Sample) -> float:
-        """How long this worker may be silent while others wait for it."""
+        """Return how long this worker may be inactive while others wait for it."""
         config = self.config
         if config.hang_timeout_s is None:
             limit_s = max(config.floor_s, config.pace_factor * max(self._step_times_s, default=0.0))
@@ -160,7 +169,7 @@ class VitalsMachine:
         return limit_s
 
     def _learn_pace(self, watch: _Watch, sample: Sample, now_s: float) -> None:
-        # Up to its first commit a worker also imports, builds and compiles: that is no step's pace.
+        # The time before the first commit includes imports and compilation, so it is not a step time.
         if sample.step > watch.step > 0:
             self._step_times_s.append((now_s - watch.step_s) / (sample.step - watch.step))
         if sample.step != watch.step:
@@ -195,8 +204,8 @@ class VitalsMachine:
         return Suspicion(
             worker=sample.worker,
             reason=(
-                f"no CPU, I/O or collective for {silent_s:.1f} s (limit {limit_s:.1f} s) in phase "
-                f"{sample.phase.lower()} while others wait"
+                f"no CPU, I/O or collective activity for {silent_s:.1f} s (limit {limit_s:.1f} s) in "
+                f"phase {sample.phase.lower()} while other ranks wait"
             ),
             since_s=watch.mark_s,
             evidence=_evidence(sample, silent_s),
@@ -204,7 +213,7 @@ class VitalsMachine:
         )
 
     def _moves(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
-        """Whether there was progress since the mark; a heartbeat thread's crumbs are none."""
+        """Return whether the worker progressed since the mark, ignoring the little CPU that a heartbeat uses."""
         config, mark = self.config, watch.mark
         if sample.state == STOPPED.lower():
             return True
@@ -219,7 +228,7 @@ class VitalsMachine:
         )
 
     def _has_others_work(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
-        """Whether processes that the worker started compute while it waits for them."""
+        """Return whether the worker's child processes are computing."""
         if sample.kin_cpu_s is None:
             return False
         if watch.kin is None:
@@ -230,7 +239,7 @@ class VitalsMachine:
 
 
 def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
-    """Whether a later sample shows that a stopped or hung worker is running again."""
+    """Return whether a later sample shows that a stopped or hung worker is running again."""
     before = suspicion.sample
     if before is None or sample.state == STOPPED:
         return False
@@ -246,14 +255,14 @@ def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
         return None
     return Suspicion(
         worker=sample.worker,
-        reason=f"it breaks the protocol: its page: {sample.lie}",
+        reason=f"protocol violation in its shared-memory segment: {sample.lie}",
         since_s=now_s,
         evidence=_evidence(sample, 0.0),
     )
 
 
 def waited_for(collectives: Mapping[int, int]) -> frozenset[int]:
-    """The workers of one generation that entered fewer collectives than another: those are waited for."""
+    """Return the workers of one generation that have entered fewer collectives than some other worker."""
     most = max(collectives.values(), default=0)
     return frozenset(worker for worker, count in collectives.items() if count < most)
 

@@ -1,7 +1,7 @@
-"""Which agents have gone silent? Judged from when each was last heard, by whoever listens to them all.
+"""Detect agents that miss their heartbeats.
 
-The listener's own absence (stopped, starved, suspended) is nobody's silence: when it has not looked for a
-while, every mark begins anew. Silence alone proves nothing; what follows from it is decided elsewhere.
+If the controller itself was stopped, starved or suspended, all timers restart. Missing heartbeats alone do
+not prove a failure; see `node_failure`.
 """
 
 from __future__ import annotations
@@ -12,21 +12,22 @@ from typing import Protocol
 
 from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
-# 2,000 agents send 2,000 heartbeats a second at most; few agents, one every quarter of a second each.
+# Each agent sends four heartbeats per second, or fewer if that would exceed the total rate.
 FASTEST_HEARTBEAT_S = 0.25
 MAX_HEARTBEATS_PER_S = 2000
-# A report of steps costs its listener several times as much as a mere sign of life.
+# A progress report costs the controller several times as much as a heartbeat.
 FASTEST_PROGRESS_S = 0.2
 MAX_PROGRESS_PER_S = 200
 HEARTBEATS_MISSED = 4
 DEFAULT_TIMEOUT_S = 1.0
 REPEAT_S = 1.0
-# Others try for so long to reach a silent agent. Asked so much ahead, they have answered when its time is over.
+# Probe timeout. Probing starts this long before the heartbeat timeout, so the results are ready when it
+# expires.
 ASKING_S = 0.3
 
 
 class Heard(Protocol):
-    """When a connected agent last said anything, and how often it was told to."""
+    """When a connected agent last sent a message, and its configured heartbeat interval."""
 
     @property
     def heard_s(self) -> float: ...
@@ -42,20 +43,22 @@ class _Silence:
 
 
 def heartbeat_s(agents: int) -> float:
-    """How often each of so many agents shall say that it is there."""
+    """Return the heartbeat interval for a job with this many agents."""
     return max(FASTEST_HEARTBEAT_S, agents / MAX_HEARTBEATS_PER_S)
 
 
 def progress_s(agents: int) -> float:
-    """How often each of so many agents shall say how far its workers are."""
+    """Return the progress report interval for a job with this many agents."""
     return max(FASTEST_PROGRESS_S, agents / MAX_PROGRESS_PER_S)
 
 
 class SilenceWatch:
-    """`step` takes all connected agents at one moment: who fell silent, who still is (once a second), who spoke.
+    """Reports agents whose heartbeats are late, missing (repeated every second) or resumed.
 
-    `timeout_s`: silence beyond it counts, and beyond four heartbeats. `largest_gap_s`: time between two
-    steps beyond this was not watched. `doubt_s`: so much ahead of its silence an agent is doubted; 0: it is not.
+    Args:
+        timeout_s: The heartbeat timeout. At least four heartbeat intervals are always allowed.
+        largest_gap_s: A longer gap between calls counts as unobserved time and restarts the timers.
+        doubt_s: How long before the timeout to report `HeartbeatLate`; 0 disables it.
     """
 
     def __init__(
@@ -69,15 +72,15 @@ class SilenceWatch:
         self._watched_since_s: float | None = None
         self._last_s: float | None = None
         self._silent: dict[str, _Silence] = {}
-        self._doubted: dict[str, float] = {}  # node -> when it was last heard then
-        self._due_s = 0.0  # nobody can fall silent before
+        self._doubted: dict[str, float] = {}  # node -> its last message when reported late
+        self._due_s = 0.0  # no agent can time out earlier
 
     def pause_s(self, now_s: float) -> float:
-        """How long nobody need look: until the first can have fallen silent, but half of the largest gap at most."""
+        """Return how long the caller may sleep: until the earliest timeout, at most half the largest gap."""
         return max(0.0, min(self._due_s - now_s, self._largest_gap_s / 2))
 
     def is_early(self, now_s: float) -> bool:
-        """Whether nobody can have fallen silent yet: then this look at the clock is as good as a `step`."""
+        """Return whether no agent can have timed out yet, in which case this call replaces a `step`."""
         watching = self._last_s is not None and now_s - self._last_s <= self._largest_gap_s
         if not watching or now_s > self._due_s:
             return False
@@ -87,14 +90,14 @@ class SilenceWatch:
     def step(
         self, heard: Mapping[str, Heard], now_s: float
     ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
-        """Look at every connected agent; one that disconnects is forgotten. `now_s` never goes back."""
+        """Check all connected agents and forget disconnected ones. `now_s` must not decrease."""
         if self._last_s is None or now_s - self._last_s > self._largest_gap_s:
             self._watched_since_s = now_s
         self._last_s = now_s
         assert self._watched_since_s is not None
         self._silent = {node: silence for node, silence in self._silent.items() if node in heard}
         found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
-        # Of thousands each is looked at once, and nearly all are well.
+        # There may be thousands of agents, nearly all healthy, so filter them in one pass.
         marks = {node: agent.heard_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()}
         quiet = [node for node, until_s in marks.items() if until_s <= now_s]
         for node in dict.fromkeys([*quiet, *self._silent]):
@@ -110,14 +113,14 @@ class SilenceWatch:
             elif self._is_new_doubt(node, agent, silent_s):
                 self._doubted[node] = agent.heard_s
                 found.append(HeartbeatLate(node=node))
-        # Whoever connects next has just been heard.
+        # An agent that connects later cannot time out before a full timeout from now.
         self._due_s = (
             now_s if self._silent else min((now_s + self._timeout_s - self._doubt_s, *marks.values()))
         )
         return found
 
     def _is_new_doubt(self, node: str, agent: Heard, silent_s: float) -> bool:
-        """Once in each silence, if at all."""
+        """Return whether to report `HeartbeatLate`, which happens at most once per outage."""
         known = node in self._silent or self._doubted.get(node) == agent.heard_s
         return self._doubt_s > 0 and not known and silent_s > self._limit_s(agent) - self._doubt_s
 

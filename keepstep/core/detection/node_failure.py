@@ -1,11 +1,13 @@
-"""When is a whole node given up? From broken connections, silence, and what other nodes find when they ask.
+"""Decide when to declare a node lost.
 
-Two independent signs are needed, whichever come first:
-* its agent's connection broke, and ranks elsewhere complain of broken collectives that nothing else explains;
-* it is silent (or gone), and no other node's machine gets an answer from its machine: a probe is a TCP
-  connect, which the kernel accepts even where the agent's process is starved or stopped;
-* its agent stays away, or silent, for `agent_wait_s`, and no step is published meanwhile.
-A silent node whose ranks evidently train on (steps get published) is not given up: a step needs every rank.
+Two independent signs are required. Any of these pairs is enough:
+
+- Its agent disconnected, and ranks on other nodes report failed collectives that nothing else explains.
+- Its agent is silent or disconnected, and no other node can reach its machine. A probe is a TCP connect,
+  which the kernel accepts even if the agent is starved or stopped.
+- Its agent stays silent or disconnected for `agent_wait_s`, and no step is published in that time.
+
+A node is not declared lost while steps are being published, because every step needs all ranks.
 """
 
 from __future__ import annotations
@@ -34,12 +36,12 @@ RETURN_GRACE_S = 5.0
 FEW_SUSPECTS = 32
 LOOK_INTERVAL_S = 0.1
 SILENT = "silent"
-# One step may be published by ranks that had passed its gate before the node fell silent.
+# Ranks that passed the commit barrier before the node went silent can still publish one step.
 EVIDENT_STEPS = 2
 
 
 def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) -> None:
-    """The connection ended; workers may live on."""
+    """Mark a node as disconnected and probe it. Its workers may still be running."""
     node = state.nodes.get(event.node)
     if node is None or node.link is Link.LOST:
         return
@@ -50,20 +52,21 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
     node.there = False
     if state.has_workers(node.name):
         state.say(
-            f"the agent of {node.name} is not connected ({event.reason}); its workers may live on", "warning"
+            f"the agent of {node.name} disconnected ({event.reason}); its workers may still be running",
+            "warning",
         )
     _ask_others(state, node, now_s)
 
 
 def agent_doubted(state: JobState, event: HeartbeatLate, now_s: float) -> None:
-    """Others are asked ahead: when it turns out to be silent, their answers are there."""
+    """Start probing early, so that the results are ready if the heartbeat times out."""
     node = state.nodes.get(event.node)
     if node is not None and node.link is Link.CONNECTED:
         _ask_others(state, node, now_s)
 
 
 def agent_silent(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
-    """No heartbeats; said again while it lasts."""
+    """Mark a node as missing heartbeats. The event repeats while that lasts."""
     node = state.nodes.get(event.node)
     if node is None or node.link in (Link.LOST, Link.DISCONNECTED):
         return
@@ -73,7 +76,7 @@ def agent_silent(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
         node.published_seen, node.told = state.published, False
         node.there = False
         if node.asked_s < node.since_s:
-            node.inquiry = None  # it was about an earlier silence
+            node.inquiry = None  # it belongs to an earlier outage
         state.link(node, Link.SILENT)
     if node.inquiry is None:
         node.there = False
@@ -81,11 +84,11 @@ def agent_silent(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
 
 
 def agent_heard(state: JobState, event: HeartbeatResumed, now_s: float) -> None:
-    """It spoke again. Whoever was given up meanwhile does not know that: it has to join anew."""
+    """Handle resumed heartbeats. An agent that was declared lost does not know it and must rejoin."""
     node = state.nodes.get(event.node)
     if node is not None and node.link is Link.LOST:
-        reason = "it was given up while it was silent"
-        state.say(f"node {node.name} is heard again; {reason}, so it has to join anew", "warning")
+        reason = "it was declared lost while its heartbeats were missing"
+        state.say(f"node {node.name} is responding again; {reason}, so it must rejoin", "warning")
         state.actions.append(DropAgent(node=node.name, reason=reason))
     if node is not None and node.link is Link.SILENT:
         node.inquiry, node.there, node.silent_s = None, False, 0.0
@@ -100,7 +103,7 @@ def probe_answered(state: JobState, event: ProbeAnswered) -> None:
 
 
 def watch_nodes(state: JobState, now_s: float) -> None:
-    """Give up what must be given up. Idempotent."""
+    """Check suspect nodes and declare the failed ones lost. Idempotent."""
     if not state.suspected:
         state.watch_due_s = None
         return
@@ -113,7 +116,7 @@ def watch_nodes(state: JobState, now_s: float) -> None:
         for node in state.suspects():
             patient = now_s < node.since_s + state.config.agent_wait_s
             if state.finishing and (patient or not state.has_workers(node.name)):
-                continue  # nothing is to be repaired: it may come back and tell how its workers ended
+                continue  # nothing to recover, and it may still return with its workers' exit statuses
             _look_at(state, node, now_s)
             reason = _verdict(state, node, now_s, grace_s)
             if reason is not None:
@@ -122,18 +125,21 @@ def watch_nodes(state: JobState, now_s: float) -> None:
 
 
 def next_look_s(state: JobState) -> float:
-    """From when on suspects are looked at again: a few at every event, a whole cluster (a controller whose own
-    network is cut) not so often that nothing else is done."""
+    """Return the earliest time of the next check of suspect nodes.
+
+    A few suspects are checked on every event. With many, as when the controller's own network fails, checks
+    are rate-limited so that they do not starve other work.
+    """
     return state.looked_s + LOOK_INTERVAL_S if len(state.suspected) > FEW_SUSPECTS else state.looked_s
 
 
 def explains_complaint(state: JobState, now_s: float) -> bool:
-    """Whether a suspect node with ranks may be behind a complaint: its case comes first, for a short while."""
+    """Return whether to hold the failure report briefly, because a suspect node with ranks may explain it."""
     complaint = state.complaint
     if complaint is None:
         return False
     if now_s < complaint.seen_s + RETURN_GRACE_S and state.absent & state.member_nodes():
-        return True  # a new controller: agents are on their way, and will say who has died
+        return True  # after a controller restart, rejoining agents will report any deaths
     if now_s >= complaint.seen_s + state.config.suspect_hold_s:
         return False
     return any(
@@ -143,7 +149,7 @@ def explains_complaint(state: JobState, now_s: float) -> bool:
 
 
 def watch_marks(state: JobState, now_s: float) -> list[float]:
-    """When `watch_nodes` has something to do though nothing happens. What is past has been looked at."""
+    """Return the future times at which `watch_nodes` must run even if no event arrives."""
     config = state.config
     if len(state.suspected) > FEW_SUSPECTS:
         return [max(now_s, next_look_s(state))]
@@ -166,8 +172,8 @@ def watch_marks(state: JobState, now_s: float) -> list[float]:
 
 
 def _look_at(state: JobState, node: NodeFacts, now_s: float) -> None:
-    """Date it, ask about it again, and see whether its ranks train on."""
-    if node.since_s == UNDATED:  # known from the ledger, not seen yet: its agent is on its way, as it seems
+    """Update a suspect's timestamps and evidence of progress, and probe it again if that is due."""
+    if node.since_s == UNDATED:  # restored from the ledger: allow its agent time to rejoin
         node.since_s, node.asked_s = now_s + RETURN_GRACE_S, now_s + RETURN_GRACE_S - ASK_AGAIN_S
         node.published_then = node.published_seen = state.published
     if state.published > node.published_seen:
@@ -179,40 +185,43 @@ def _look_at(state: JobState, node: NodeFacts, now_s: float) -> None:
 
 
 def _verdict(state: JobState, node: NodeFacts, now_s: float, grace_s: float) -> str | None:
-    """Why the node is to be given up now; None: not yet, or not at all."""
+    """Return why the node should be declared lost now, or None."""
     config = state.config
     if node.link is Link.DISCONNECTED:
         seen_s = _unexplained_s(state)
         blamed = seen_s is not None and _concerns(state, node) and _complained_elsewhere(state, node)
         if seen_s is not None and blamed and now_s >= max(node.since_s, seen_s) + grace_s:
-            return f"its agent's connection broke, and {_who_complains(state)}"
+            return f"its agent disconnected and {_who_complains(state)}"
         if (stalled_s := _stalled_until_s(state, node)) is not None and now_s >= stalled_s:
-            return f"its agent is gone, and the recovery under way waits for its ranks since {config.node_stalled_s:g} s"
+            return (
+                f"its agent is disconnected and the recovery has waited {config.node_stalled_s:g} s for "
+                "its ranks"
+            )
         if now_s >= _wait_until_s(state, node):
-            return f"its agent did not come back within {config.agent_wait_s:g} s"
+            return f"its agent did not reconnect within {config.agent_wait_s:g} s"
     inquiry = node.inquiry
     if inquiry is None or not (inquiry.complete or now_s >= inquiry.until_s):
         return None
     node.inquiry = None
     outcomes = set(inquiry.answers.values())
     node.there = bool(outcomes - {SILENT})
-    # A kernel answers where no process runs any more (a disk that hangs, swap).
+    # The kernel accepts probes even if no process can run, for example on a hung disk or while swapping.
     if outcomes and now_s >= _wait_until_s(state, node) and is_dispensable(state, node):
-        return f"its agent has said nothing, and no step was finished, for {config.agent_wait_s:g} s"
+        return f"its agent sent no heartbeat and no step completed for {config.agent_wait_s:g} s"
     if node.there or not outcomes:
         return None
-    # Not for ever: steps that were told late may be older than its silence.
+    # This evidence expires, because steps that were reported late may predate the outage.
     if node.evident_s > max(node.since_s, now_s - config.node_stalled_s):
-        node.there = True  # its ranks contribute to every step that is published
+        node.there = True  # every published step needs its ranks
         return None
     if state.has_members(node.name) and not _ranks_elsewhere(state, node):
-        return None  # whatever state there is, is there: its return is better than its loss
+        return None  # it holds all of the state, so waiting is better than losing it
     askers = ", ".join(sorted(inquiry.answers))
-    return f"it was silent for {now_s - node.since_s:.1f} s, and {askers} cannot reach it either"
+    return f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {askers} cannot reach it either"
 
 
 def is_dispensable(state: JobState, node: NodeFacts) -> bool:
-    """Whether a node that may well come back need not be waited for: others can play its ranks, and hold their state."""
+    """Return whether other nodes can run this node's ranks and hold replicas of their state."""
     if not _concerns(state, node):
         return False
     others = state.reach.heard.keys() - {node.name}
@@ -225,7 +234,7 @@ def is_dispensable(state: JobState, node: NodeFacts) -> bool:
 
 
 def give_up(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
-    """The node is lost; who only observes says so, once."""
+    """Declare the node lost. In observe mode, only record that, once."""
     node.inquiry = None
     if not state.config.observe:
         node_lost(state, node.name, reason, now_s, min(node.since_s, now_s))
@@ -235,12 +244,12 @@ def give_up(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None
 
 
 def _unexplained_s(state: JobState) -> float | None:
-    """Since when members complain of broken connections though no death is known; None: nobody does."""
+    """Return when members first reported a failure that no known death explains, or None."""
     gone = state.gone()
-    if state.config.observe:  # whoever ended because its collectives failed is one more complaint
+    if state.config.observe:  # an exit after failed collectives is a symptom, not a cause
         gone = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
     if gone:
-        return None  # a death that is known explains it just as well
+        return None  # a known death explains the report
     if state.complaint is not None:
         return state.complaint.seen_s
     incident = state.incident
@@ -250,11 +259,11 @@ def _unexplained_s(state: JobState) -> float | None:
 def _who_complains(state: JobState) -> str:
     if state.complaint is not None:
         return f"{state.name(state.complaint.worker)} lost its peers ({state.complaint.reason})"
-    return "ranks elsewhere lost their peers"
+    return "ranks on other nodes lost their peers"
 
 
 def _complained_elsewhere(state: JobState, node: NodeFacts) -> bool:
-    """A complaint of the node's own ranks says nothing about the node's machine."""
+    """Return whether the failure report came from another node. Its own ranks are no evidence against it."""
     if state.complaint is None:
         return True
     worker = state.members.workers.get(state.complaint.worker)
@@ -262,7 +271,7 @@ def _complained_elsewhere(state: JobState, node: NodeFacts) -> bool:
 
 
 def _grace_s(state: JobState) -> float:
-    """When most agents are away at once it is rather the controller's own network that is."""
+    """Return the grace period. It is longer if most agents are unreachable: the controller may be isolated."""
     nodes = state.member_nodes()
     away = sum(node.name in nodes for node in state.suspects())
     return state.config.node_grace_s if 2 * away <= max(2, len(nodes)) else RETURN_GRACE_S
@@ -273,9 +282,9 @@ def _wait_until_s(state: JobState, node: NodeFacts) -> float:
 
 
 def _stalled_until_s(state: JobState, node: NodeFacts) -> float | None:
-    """How long a recovery waits for ranks whose agent cannot even tell them; None: as long as it takes.
+    """Return when a recovery stops waiting for the ranks of a disconnected node, or None to keep waiting.
 
-    They may have died with it, and then nobody would ever say so.
+    They may have died with their agent, in which case their deaths would never be reported.
     """
     incident = state.incident
     if incident is None or incident.announced_s is None or state.gone() or not _replaceable(state, node):
@@ -284,14 +293,16 @@ def _stalled_until_s(state: JobState, node: NodeFacts) -> float | None:
 
 
 def _concerns(state: JobState, node: NodeFacts) -> bool:
-    """Whether its loss would be acted upon; who only observes tells it in any case."""
+    """Return whether the node's loss would be acted on. Observe mode records it even without spares."""
     if state.config.observe:
         return state.has_members(node.name) and _ranks_elsewhere(state, node)
     return _replaceable(state, node)
 
 
 def _replaceable(state: JobState, node: NodeFacts) -> bool:
-    """Whether it has ranks, and others could play them: else its agent's return is the only hope anyway."""
+    """Return whether the node has ranks and there is capacity to replace them. If not, waiting is the only
+    option.
+    """
     members = sum(state.is_member(worker.number) for worker in state.members.of_node(node.name))
     if not members or not _ranks_elsewhere(state, node):
         return False
@@ -305,7 +316,7 @@ def _ranks_elsewhere(state: JobState, node: NodeFacts) -> bool:
 
 
 def _excuse_lateness(state: JobState, now_s: float) -> None:
-    """A controller that stood still (stopped, starved) has not heard what was said meanwhile: begin anew."""
+    """Extend the deadlines if the controller was stopped or starved, because it may have missed messages."""
     late_s = 0.0 if state.watch_due_s is None else now_s - state.watch_due_s
     if late_s < LATE_S:
         return
@@ -320,13 +331,13 @@ def _excuse_lateness(state: JobState, now_s: float) -> None:
 
 
 def _ask_others(state: JobState, node: NodeFacts, now_s: float) -> None:
-    """Let other connected nodes try to reach it, those of other failure domains first."""
+    """Ask other connected nodes to probe this one, preferring nodes in other failure domains."""
     if not node.peer:
         return
     levels = state.config.domains
     own = domain_of(node, levels)
     node.asked_s = now_s
-    # Thousands of nodes may be gone at once, and each is asked about: some dozens from all over the job will do.
+    # Thousands of nodes may need probing at once, so choose from an evenly spaced sample.
     heard = state.reach.heard
     some = islice(heard.values(), 0, None, max(1, len(heard) // ASKED_AMONG))
     askers = [other for other in some if other.name != node.name and other.peer]

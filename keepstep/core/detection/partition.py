@@ -1,7 +1,7 @@
-"""A node that the controller hears and no other node reaches: the ranks' network has failed there, and ours has not.
+"""Detect a node that can reach the controller but not the other nodes.
 
-Its agent says so itself, again and again. Between two such reports others try to reach it, and each other: it is given up
-when it alone is cut off. Of a network that falls into larger parts none is preferred.
+Its agent reports this repeatedly. Between two reports, other nodes probe it and each other, and it is
+declared lost if it alone is isolated. If the network splits into larger parts, no part is declared lost.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import Link, NodeFacts, RollCall
 
 ASKED_AT_MOST = 8
-AT_ONCE = 8  # when the whole network fails, thousands report
+AT_ONCE = 8  # concurrent checks; thousands of agents report if the whole network fails
 VALID_S = 2.0
 
 
 def knocked(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
-    """An agent has not reached another node, or has again."""
+    """Handle an agent's report that it has lost or regained contact with other nodes."""
     node, calls = state.nodes.get(event.node), state.reach.roll_calls
     if node is None or state.ending is not None or state.stopping is not None or state.finishing:
         return
@@ -30,20 +30,20 @@ def knocked(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
     if event.answered:
         calls.pop(node.name, None)
         if node.link is Link.LOST and node.isolated:
-            state.say(f"node {node.name} reaches other nodes again, and joins anew")
-            state.actions.append(DropAgent(node=node.name, reason="it reaches other nodes again"))
+            state.say(f"node {node.name} can reach other nodes again and will rejoin")
+            state.actions.append(DropAgent(node=node.name, reason="it can reach other nodes again"))
     elif node.link is not Link.CONNECTED:
-        pass  # `node_watch` has its case
+        pass  # handled by `node_failure`
     elif call is None:
         _call_the_roll(state, node, now_s)
     elif _is_alone(state, call) and is_dispensable(state, node):
         node.since_s, node.isolated = call.began_s, True
         askers = ", ".join(sorted(call.missing))
-        give_up(state, node, f"its agent is heard, but {askers} cannot reach it at {node.peer}", now_s)
+        give_up(state, node, f"its agent is connected, but {askers} cannot reach it at {node.peer}", now_s)
 
 
 def roll_call_answered(state: JobState, event: ProbeAnswered) -> None:
-    """Note an answer in the roll calls that it belongs to."""
+    """Record a probe result in the partition checks that it belongs to."""
     for name, call in state.reach.roll_calls.items():
         if event.node == name and event.outcome == SILENT:
             call.missing.add(event.by)
@@ -63,7 +63,7 @@ def _call_the_roll(state: JobState, node: NodeFacts, now_s: float) -> None:
     spread = islice(heard.values(), 0, None, -(-len(heard) // ASKED_AT_MOST))
     others = [other for other in spread if other is not node and other.peer]
     if len(others) < 2:
-        return  # of two, nobody can tell whose cable it is
+        return  # with two nodes, the faulty side cannot be identified
     asked = tuple(other.name for other in others)
     calls[node.name] = RollCall(asked=asked, began_s=now_s, published=state.published)
     timeout_s = state.config.probe_timeout_s

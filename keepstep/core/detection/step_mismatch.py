@@ -59,7 +59,7 @@ def diagnose_truncation(workers: Sequence[Worker], final_step: int) -> str | Non
 
 
 def _unanswered_peers(view: RankView, left: Mapping[int, RankView]) -> set[int]:
-    """Ranks in the final commit barrier with which `view` has a pending send or receive."""
+    """Return the ranks in the final commit barrier with which `view` has a pending send or receive."""
     pending = {
         (group.identity, call.peer)
         for group in view.groups

@@ -1,8 +1,8 @@
-"""Which rank computes more slowly than the others: medians of its own time in a step, compared across the job.
+"""Detect stragglers by comparing each rank's median compute time with those of the other ranks.
 
-The time of a whole step tells nothing, since everybody waits for the slowest. What counts is a rank's time without
-its waits: it is slow when it lies outside the others' scatter and its own, in two windows that share no step. Why it
-is slow (its machine, its data, its stage in a pipeline) nobody can tell from here; the policy finds out by one move.
+Step time is of no use, because all ranks wait for the slowest, so waits are excluded. A rank is slow if it
+exceeds both the spread across ranks and its own noise in two disjoint windows. Whether the cause is its
+machine, its data or its pipeline stage is unknown here; the policy finds out by migrating it once.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from keepstep.core.events import ComputeTimed, SignalSeen
 
 SOURCE, KIND = "straggler", "slow_rank"
-LEAST_RATIO = 1.03  # to the median of the others
-LEAST_EXCESS_S = 0.002  # a step: less is the interpreter's affair, not the machine's
-SCATTERS = 5.0  # outside the ranks' scatter
-ERRORS = 3.0  # outside the error of its own median
+LEAST_RATIO = 1.03  # relative to the median of the other ranks
+LEAST_EXCESS_S = 0.002  # per step; smaller differences are interpreter noise
+SCATTERS = 5.0  # required excess, in standard deviations across ranks
+ERRORS = 3.0  # required excess, in standard errors of its own median
 WINDOWS = 2
-STALE_S = 180.0  # what was told so long ago says nothing about now
-# So long a look at the whole job is good for, at least, and for each of its ranks: looking at 16,384 takes 15 ms.
+STALE_S = 180.0  # older reports are discarded
+# How long job-wide statistics are cached: a minimum, and a time per rank. They take 15 ms for 16,384 ranks.
 FLEET_S, FLEET_S_PER_RANK = 1.0, 0.0005
-FEW = 32  # ranks: among so few, one's own time would blur what the others are like
+FEW = 32  # with this few ranks, exclude a rank's own time from its baseline
 MOST_PER_NODE = 1024
 
 
@@ -31,21 +31,23 @@ MOST_PER_NODE = 1024
 class _Slot:
     timed: ComputeTimed
     told_s: float
-    judged: int  # steps at the end of the newest window that was judged
-    slow: int = 0  # windows in a row
+    judged: int  # step count at the end of the last evaluated window
+    slow: int = 0  # consecutive slow windows
 
 
 class Stragglers:
-    """What every rank said of its newest steps. One report of a node in, its ranks' readings out."""
+    """Tracks the recent compute time of every rank and turns each node's report into health signals."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, dict[int, _Slot]] = {}
         self._looked_s = -math.inf
-        self._times: list[float] = []  # of all ranks, then
-        self._all = (0.0, 0.0)  # their median and scatter
+        self._times: list[float] = []  # of all ranks at `_looked_s`
+        self._all = (0.0, 0.0)  # their median and spread
 
     def compare(self, node: str, timed: Iterable[ComputeTimed], now_s: float) -> list[SignalSeen]:
-        """A reading for each of these ranks, `warn` for a slow one; none while there is nobody to compare with."""
+        """Return one signal per rank, with severity "warn" if it is slow. Return none without ranks to
+        compare.
+        """
         before, found = self._nodes.get(node, {}), {}
         for one in [one for one in timed if one.compute_s > 0 and one.window > 0][:MOST_PER_NODE]:
             old = before.get(one.slot)
@@ -60,7 +62,7 @@ class Stragglers:
         return [self._reading(node, slot) for slot in found.values()]
 
     def _look_round(self, now_s: float) -> None:
-        """What all ranks of the job took, in seconds."""
+        """Refresh the job-wide statistics if they are out of date."""
         good_for_s = max(FLEET_S, FLEET_S_PER_RANK * len(self._times))
         if now_s < self._looked_s + good_for_s and len(self._times) > FEW:
             return
@@ -87,12 +89,12 @@ class Stragglers:
             slot=timed.slot,
             device=f"rank{timed.rank}",
             value=round(timed.compute_s / others[0], 3),
-            detail=f"computes {timed.compute_s:.3g} s a step, the others {others[0]:.3g} s",
+            detail=f"compute time {timed.compute_s:.3g} s per step, other ranks {others[0]:.3g} s",
         )
 
 
 def spread(times: Sequence[float]) -> tuple[float, float]:
-    """Median and a robust standard deviation: 1.4826 median absolute deviations."""
+    """Return the median and a robust standard deviation (1.4826 times the median absolute deviation)."""
     median = statistics.median(times)
     return median, 1.4826 * statistics.median(abs(one - median) for one in times)
 

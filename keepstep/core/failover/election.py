@@ -1,8 +1,9 @@
-"""Copies of the ledger on other nodes, and the vote on which of them goes on as the controller when its machine is gone.
+"""Replicate the ledger to followers, and elect one of them as the controller when its machine is lost.
 
-Replication and election are those of Raft (Ongaro and Ousterhout 2014), with one seat changed at a time and a vote on
-trial first (Ongaro 2014, sections 4.1 and 9.6). Entries are known by their hash in the ledger's chain: one equal hash
-means that all before it are equal, too. Whoever held a controller's whole ledger remembers that controller's term.
+Replication and election follow Raft (Ongaro and Ousterhout 2014), with single-server membership changes and a
+pre-vote (Ongaro 2014, sections 4.1 and 9.6). Entries are identified by their hash in the ledger's chain, so
+one equal hash implies an equal prefix. A follower records the term of the last controller whose whole ledger
+it held. A "seat" is the name of a voter.
 """
 
 from __future__ import annotations
@@ -12,18 +13,21 @@ from dataclasses import dataclass, field
 
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
-FIRST_SEAT = "(controller)"  # of the one that began the job; a later one has its node's name
-MOST = 4  # deputies: with them two machines may be lost at once
-# Whoever voted for one deputy votes for no other before: the new controller is on its way.
+FIRST_SEAT = "(controller)"  # the original controller; later ones use their node's name
+MOST = 4  # followers; four tolerate the loss of two machines at once
+# After voting, a follower rejects other candidates for this long, so that the new controller can start.
 PATIENCE_S = 10.0
 
 
 @dataclass(slots=True, kw_only=True)
 class Promise:
-    """What a deputy must not forget, not even when its agent is killed.
+    """A follower's persistent state, which must survive a crash of its agent. The fields are stored by name.
 
-    `term`: the newest that it knows of; `vote`: whom it chose for that; `kept_term`: whose whole ledger it held last;
-    `seats`: who was one then.
+    Attributes:
+        term: The newest term that it has seen.
+        vote: The candidate that it voted for in that term.
+        kept_term: The term of the last controller whose whole ledger it held.
+        seats: The voters at that time.
     """
 
     ledger: str = ""
@@ -34,7 +38,7 @@ class Promise:
 
 
 class Deputy:
-    """One node's part. What a call changes must be on its disk before the answer leaves."""
+    """One follower. The caller must persist the changes of each call before sending the reply."""
 
     def __init__(self, name: str, promise: Promise | None = None, hashes: Sequence[str] = ()) -> None:
         self.name = name
@@ -44,11 +48,13 @@ class Deputy:
 
     @property
     def seated(self) -> bool:
-        """Whether it has a say."""
+        """Whether it is a voter."""
         return self.name in self.promise.seats
 
     def keep(self, order: AppendEntries) -> AppendEntriesReply:
-        """Take entries that fit behind those that are here. What they say is the caller's to keep."""
+        """Append entries if they follow the local ones. Only hashes are kept here; the caller stores the
+        contents.
+        """
         if order.ledger != self.promise.ledger:
             self.promise, self.hashes = Promise(ledger=order.ledger), []
         promise = self.promise
@@ -60,16 +66,16 @@ class Deputy:
             return self._refusal()
         end = order.after + len(order.hashes)
         same = order.after + _alike(self.hashes[order.after : end], order.hashes)
-        if same < end:  # behind the first difference stands what nobody relied on
+        if same < end:  # local entries from the first conflict on were never committed
             self.hashes[same:] = order.hashes[same - order.after :]
-        elif order.whole and order.term > promise.kept_term:  # and so behind a new controller's last entry
+        elif order.whole and order.term > promise.kept_term:  # nor were those past a new controller's end
             del self.hashes[end:]
-        if order.whole and end == len(self.hashes):  # else it is late, and so are its seats
+        if order.whole and end == len(self.hashes):  # else the request and its voter list are stale
             promise.kept_term, promise.seats = order.term, order.seats
         return AppendEntriesReply(ok=True, term=promise.term, length=end, head=self._head_of(end))
 
     def ballot(self, *, trial: bool) -> RequestVote:
-        """Stand for election. If it is no trial, this deputy has voted for itself with that."""
+        """Return a vote request. Unless it is a pre-vote (`trial`), start a new term and vote for self."""
         promise = self.promise
         if not trial:
             promise.term, promise.vote = promise.term + 1, self.name
@@ -83,7 +89,7 @@ class Deputy:
         )
 
     def votes_for(self, ballot: RequestVote, *, alone: bool, now_s: float) -> bool:
-        """Whether `ballot` gets this deputy's vote. `alone`: the controller has been away from here for a while, too."""
+        """Return whether to grant the vote. `alone` means that this follower has also lost the controller."""
         promise = self.promise
         repeated = ballot.term == promise.term and promise.vote == ballot.seat
         if not (alone and self.seated and ballot.ledger == promise.ledger):
@@ -91,7 +97,7 @@ class Deputy:
         if ballot.term <= promise.term and not repeated:
             return False
         if (ballot.kept_term, ballot.length) < (promise.kept_term, len(self.hashes)):
-            return False  # it lacks what somebody may have relied on
+            return False  # the candidate may lack committed entries
         if now_s < self._bound_until_s and promise.vote != ballot.seat:
             return False
         if not ballot.trial:
@@ -100,12 +106,14 @@ class Deputy:
         return True
 
     def give_up_seat(self) -> None:
-        """This copy is void: its node leaves, or the controller runs here now, whose ledger is what the seat holds."""
+        """Discard this copy, because the node is leaving or now runs the controller, whose ledger replaces
+        it.
+        """
         self.promise.seats, self.promise.kept_term = (), 0
         self.hashes = []
 
     def is_bound(self, now_s: float) -> bool:
-        """Whether it has voted for another one just now."""
+        """Return whether it has recently voted for another candidate."""
         return now_s < self._bound_until_s
 
     def _refusal(self) -> AppendEntriesReply:
@@ -117,22 +125,22 @@ class Deputy:
 
 
 def best_deputies(playing: Sequence[str], idle: Sequence[str]) -> list[str]:
-    """Two deputies, or four where nodes suffice. `playing`, `idle`: nodes with and without ranks, the best first.
+    """Choose two followers, or four if possible, from nodes with and without ranks, each listed best first.
 
-    At most every second one is idle. Then no majority without the controller is: a world that trains on beside its
-    controller, cut off from idle nodes, is never given another one by these.
+    At most half have no ranks, so such nodes cannot form a majority. They can therefore never elect a second
+    controller while partitioned from a job that is still training.
     """
     found = [*playing[:MOST], *idle[: len(playing)]][:MOST]
     return found[: len(found) // 2 * 2]
 
 
 def majority(seats: Collection[str]) -> int:
-    """How many seats decide."""
+    """Return the quorum size."""
     return len(seats) // 2 + 1
 
 
 def _alike(one: Sequence[str], other: Sequence[str]) -> int:
-    """How many entries at the beginning of both are equal."""
+    """Return the length of the common prefix."""
     return next((n for n, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), len(one))
 
 
@@ -141,11 +149,13 @@ def _alike(one: Sequence[str], other: Sequence[str]) -> int:
 
 @dataclass(slots=True, kw_only=True)
 class Council:
-    """A controller and its deputies: an entry is settled once most of them hold it.
+    """The controller's view of its followers. An entry is committed once a majority of the voters hold it.
 
-    `seat`: the controller's own. `held`: deputy -> how many entries it held when it had our whole ledger.
-    `superseded`: a deputy follows a newer controller. `dismissed_at`: the ledger's length with the last change of seats,
-    if that took one away; else -1.
+    Attributes:
+        seat: The controller's own voter name.
+        held: Follower -> its number of entries when it last held the whole ledger.
+        superseded: A follower has seen a newer term.
+        dismissed_at: The ledger length at the last membership change if that removed a voter, otherwise -1.
     """
 
     seat: str = FIRST_SEAT
@@ -160,21 +170,21 @@ class Council:
         return tuple(seat for seat in self.seats if seat != self.seat)
 
     def reseat(self, seats: tuple[str, ...], length: int) -> None:
-        """The newest of `length` entries has changed the seats."""
+        """Apply the membership change in the last of `length` entries."""
         self.dismissed_at = length if len(seats) < len(self.seats) else -1
         self.seats = seats
 
     def settled(self, length: int) -> bool:
-        """Whether no later controller can lack the first `length` entries, which are on our own disk."""
+        """Return whether the first `length` entries, already on the local disk, are committed."""
         if len(self.seats) == 2:
-            # A lone deputy cannot be elected, and were it waited for, its death would stop the job. It only has to know
-            # that it is alone: else it could still vote with the one that was dismissed.
+            # A single follower cannot be elected, and waiting for it would let its failure block the job. It
+            # only needs to know that it is alone, or it could still form a majority with the removed voter.
             length = min(length, self.dismissed_at)
         have = 1 + sum(self.held.get(deputy, -1) >= length for deputy in self.deputies)
         return have >= majority(self.seats) and not self.superseded
 
     def answered(self, deputy: str, order: AppendEntries, kept: AppendEntriesReply) -> None:
-        """What a deputy said to an order."""
+        """Record a follower's reply."""
         if kept.term > self.term:
             self.superseded = True
         elif kept.ok and order.whole:
@@ -183,10 +193,10 @@ class Council:
     def next_seats(
         self, wanted: Sequence[str], able: Collection[str], gone: Collection[str]
     ) -> tuple[str, ...] | None:
-        """One seat more or less, towards the `wanted` deputies; None: let it be for now.
+        """Return the voters after one change toward the `wanted` followers, or None to make no change now.
 
-        `able`: nodes that answer; `gone`: deputies that have not for a while. It may be called once everything so far is
-        settled, and what it answers is done by then as well.
+        `able` holds the responsive nodes, and `gone` the followers that have been unresponsive for a while.
+        Call this only when all entries, including the previous change, are committed.
         """
         deputies = self.deputies
         missing = [node for node in wanted if node not in deputies]
@@ -194,11 +204,11 @@ class Council:
         dead = [one for one in surplus if one in gone]
         if (
             not dead and missing and len(deputies) <= len(wanted)
-        ):  # first the new one, so that there are always enough
+        ):  # add before removing, so that there are always enough voters
             seats = (*self.seats, missing[0])
         elif leaving := dead or sorted(surplus, key=lambda one: one in able):
             seats = tuple(seat for seat in self.seats if seat != leaving[0])
         else:
             return None
         count = 1 + sum(seat in able for seat in seats if seat != self.seat)
-        return seats if count >= majority(seats) else None  # else nothing could be settled any more
+        return seats if count >= majority(seats) else None  # else nothing could be committed

@@ -1,4 +1,4 @@
-"""What a controller and its deputies say to each other. What follows from it: `keepstep.core.failover.election`."""
+"""Messages between a controller and its followers. See `keepstep.core.failover.election`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendEntries:
-    """The controller of `term` has a deputy keep the entries behind the first `after`, the newest of which is `before`.
+    """A request from the controller of `term` to store entries.
 
-    `ledger`: its first entry, which tells it from any other. `seats`: the controller's own and its deputies'.
-    `whole`: nothing comes behind these entries.
+    Attributes:
+        ledger: Identifies the ledger by its first entry.
+        seats: The voters, which are the controller and its followers.
+        after: The number of entries that precede these.
+        before: The hash of the last preceding entry.
+        whole: These entries reach the end of the ledger.
     """
 
     ledger: str
@@ -24,10 +28,10 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendEntriesReply:
-    """A deputy's answer. `ok`: up to `length` entries its copy is the controller's ledger.
+    """A follower's reply. If `ok`, its first `length` entries match the controller's ledger.
 
-    Else `length` and `head` say what it holds, and `term` whom it follows: perhaps another controller. `written`: False
-    while its disk is full. Then the copy counts, but no controller could be started on it.
+    Otherwise `length` and `head` describe its copy, and `term` may be that of another controller. `written`
+    is False while its disk is full: the copy counts toward the quorum, but no controller can start from it.
     """
 
     ok: bool
@@ -39,7 +43,7 @@ class AppendEntriesReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestVote:
-    """A deputy asks for votes: it would be the controller of `term`. `trial`: nobody promises anything yet."""
+    """A request by follower `seat` to become the controller of `term`. `trial` marks a non-binding pre-vote."""
 
     ledger: str
     seat: str
@@ -51,21 +55,21 @@ class RequestVote:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestVoteReply:
-    """The answer to a Ballot."""
+    """The reply to `RequestVote`."""
 
     given: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaderQuery:
-    """A controller that comes back asks a deputy whether another one has taken its place."""
+    """A restarted controller's query to a follower about whether it has been replaced."""
 
     job: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ControllerMoved:
-    """Where the job's controller is since `term`; an empty `url`: where it was from the beginning."""
+    """The address of the job's controller since `term`. An empty `url` means the original address."""
 
     job: str
     term: int

@@ -1,6 +1,7 @@
-"""What the workers of one node say at the same moment, as one event.
+"""Merge simultaneous events from one node's workers into one event.
 
-After a failure every rank reports its verdict and its return. A job of 16,384 ranks has 2,048 nodes.
+After a failure, every rank reports its recovery plan and that it has resumed. Merging reduces 16,384 such
+messages to 2,048, one per node.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from keepstep.core.events import Event, NodeRecoveryPlanned, NodeResumed, Recove
 
 
 def alike(event: object) -> Hashable | None:
-    """Events with the same answer may be told as one; None: this one stands for itself."""
+    """Return a key shared by events that can be merged, or None if this event cannot be."""
     match event:
         case Resumed():
             return (Resumed, event.generation)
@@ -23,7 +24,7 @@ def alike(event: object) -> Hashable | None:
 
 
 def joined(node: str, events: Sequence[Event]) -> Event:
-    """One event for several that are alike; a single one as it is. The newest of a worker counts."""
+    """Merge events with the same key, keeping each worker's newest. A single event is returned unchanged."""
     first = events[0]
     if len(events) == 1:
         return first
@@ -35,7 +36,7 @@ def joined(node: str, events: Sequence[Event]) -> Event:
 
 
 def as_of_node(event: RecoveryPlanned) -> NodeRecoveryPlanned:
-    """The verdict of a single member, told as that of several is."""
+    """Convert one member's event to the batched form."""
     return _verdicts("", [event])
 
 

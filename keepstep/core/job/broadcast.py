@@ -1,7 +1,8 @@
-"""Who has to hear of the newest generation again: whoever joins, at once; the others when the nodes have changed.
+"""Send the newest generation to agents: when it is created, when one joins, and when the set of nodes
+changes.
 
-Where agents are and whose records they keep is told with the generation. When thousands of agents come back
-to a new controller, nothing has changed for anybody else; and where much changes, it is told together.
+An announcement also carries agent addresses and backup nodes. It is only repeated to all agents if those have
+changed, and changes are batched, because thousands of agents may rejoin a new controller at once.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ INTERVAL_S = 0.1
 
 @dataclass(slots=True, kw_only=True)
 class Telling:
-    """`known`: what all were told last; `due_s`: when they are told what has changed since."""
+    """What agents were last sent (`known`), and when to send them changes (`due_s`)."""
 
     known: Announce | None = None
-    next_s: float = 0.0  # not before, unless there is a new generation
+    next_s: float = 0.0  # earliest next broadcast, except for a new generation
     due_s: float | None = None
     protected: bool | None = None  # the last `SetProtected`; None before the first
     replicated: bool | None = None  # whether every shard has a replica; None while unknown
 
 
 def news(state: JobState, reason: str) -> Announce:
-    """The newest generation, and the nodes as they are now."""
+    """Build the announcement of the newest generation and the current nodes."""
     assert state.newest is not None
     return Announce(
         generation=state.newest,
@@ -42,14 +43,14 @@ def news(state: JobState, reason: str) -> Announce:
 
 
 def tell_joined(state: JobState, node: str, now_s: float) -> None:
-    """An agent is here that may have heard nothing, or not the newest."""
+    """Bring an agent that has just joined up to date."""
     if state.telling.protected is not None:
         state.actions.append(SetProtected(protected=state.telling.protected, node=node))
     if not _worth_telling(state):
         return
     assert state.newest is not None
     telling = state.telling
-    found = news(state, f"the agent of {node} is here: generation {state.newest.number} counts")
+    found = news(state, f"the agent of {node} joined; the current generation is {state.newest.number}")
     if telling.known is not None and _same(telling.known, found):
         state.actions.append(AnnounceTo(node=node, announce=telling.known))
     elif now_s >= telling.next_s:
@@ -61,19 +62,19 @@ def tell_joined(state: JobState, node: str, now_s: float) -> None:
 
 
 def node_is_missing(state: JobState, now_s: float) -> None:
-    """A node is lost: whoever it kept records for needs another keeper, though no rank may have died."""
-    soon_s = now_s + INTERVAL_S if state.gone() else now_s  # the next generation says it as well
+    """Schedule a broadcast after a node loss. Even if no rank died, other nodes may need a new backup node."""
+    soon_s = now_s + INTERVAL_S if state.gone() else now_s  # a new generation would include it
     state.telling.due_s = max(soon_s, state.telling.next_s)
 
 
 def tell_changes(state: JobState, now_s: float) -> None:
-    """Tell everybody what has changed since, when it is time."""
+    """Broadcast pending changes if they are due."""
     telling = state.telling
     if telling.due_s is None or now_s < telling.due_s:
         return
     telling.due_s = None
     if _worth_telling(state) and telling.known is not None:
-        found = news(state, "other nodes are there, or keep the records")
+        found = news(state, "the set of nodes or backup nodes changed")
         if not _same(telling.known, found):
             telling.next_s = now_s + INTERVAL_S
             state.announce(found.reason)
@@ -84,7 +85,7 @@ def _worth_telling(state: JobState) -> bool:
 
 
 def _same(one: Announce, other: Announce) -> bool:
-    """Whether whoever knows the one learns nothing from the other."""
+    """Return whether two announcements carry the same information."""
     return (one.generation.number, one.ahead) == (other.generation.number, other.ahead) and (
         one.peers == other.peers and one.keepers == other.keepers
     )

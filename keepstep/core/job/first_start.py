@@ -39,7 +39,7 @@ def assign_ranks(state: JobState, now_s: float) -> None:
 
 
 def before_init(state: JobState) -> bool:
-    """Whether the ranks are running and no worker has called `keepstep.init()`."""
+    """Return whether the ranks are running and no worker has called `keepstep.init()`."""
     members = state.members
     launch = members.launch
     if state.generations or not launch.ranks:
@@ -51,7 +51,7 @@ def before_init(state: JobState) -> bool:
 
 
 def runs_unprotected(state: JobState) -> bool:
-    """Whether to assume that the script never calls `keepstep.init()`. No further worker may run it then."""
+    """Return whether to assume that the script never calls `keepstep.init()`. No more workers may start then."""
     return (not state.config.expects_init or state.members.launch.exited_without_init) and before_init(state)
 
 
@@ -69,7 +69,10 @@ def supervise(state: JobState, now_s: float) -> bool:
     if not before_init(state):
         for worker in ended:
             if worker.status == 0:
-                reason = f"{_name(state, worker)} ended without calling keepstep.init(), which others call"
+                reason = (
+                    f"{_name(state, worker)} exited without calling keepstep.init(), although other ranks "
+                    "call it"
+                )
                 state.end(EXIT_USAGE, reason, now_s, by="usage")
         return state.over is None
     unprotected = runs_unprotected(state)
@@ -106,7 +109,7 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
 
 
 def in_rank_order(state: JobState, candidates: Sequence[Worker]) -> list[Worker]:
-    """One candidate per rank, or none if there are too few. Workers keep the rank that they were started with."""
+    """Return one candidate per rank, or none if there are too few. Workers keep the rank they started with."""
     ranks, size = state.members.launch.ranks, state.config.world_size
     fixed = {ranks[worker.number]: worker for worker in candidates if worker.number in ranks}
     others = state.members.in_slot_order(worker for worker in candidates if worker.number not in ranks)

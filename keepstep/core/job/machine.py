@@ -1,8 +1,8 @@
-"""The job's controller as a machine: what happened goes in, what to do comes out.
+"""The controller's state machine.
 
-`step(event, now_s)` notes the fact, then lets the rules of `recovery` do what is due. The shell
-carries the actions out in order and sends `Ticked` at `next_deadline_s`. There is no clock here,
-no process and no socket; time is the caller's, in seconds, and never goes back.
+`step(event, now_s)` applies the event and then runs the rules in `keepstep.core.recovery`. The caller
+executes the returned actions in order and sends `Ticked` at `next_deadline_s`. Time is in seconds on the
+caller's clock and must not decrease.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
 
 
 class JobMachine:
-    """The controller of one job. After `EndJob` it answers every event with nothing."""
+    """The state machine of one job. After `EndJob` it ignores all events."""
 
     def __init__(self, config: JobConfig) -> None:
         self.state = JobState(config=config)
@@ -120,9 +120,10 @@ class JobMachine:
     def resume(
         cls, config: JobConfig, entries: Iterable[Persist], *, clock_shift_s: float = 0.0
     ) -> JobMachine:
-        """Go on from what an earlier controller wrote; `entries` in the order they were persisted.
+        """Restore a machine from an earlier controller's ledger entries, oldest first.
 
-        Every agent must join again with its living workers, and parked workers must say so again.
+        Every agent must then rejoin with its live workers, and idle workers must report that they are idle
+        again.
         """
         machine = cls(config)
         rebuild(machine.state, entries, clock_shift_s)
@@ -133,7 +134,7 @@ class JobMachine:
         return self.state.config
 
     def step(self, event: Event, now_s: float) -> list[Action]:
-        """Take one event; the actions are to be carried out in order."""
+        """Apply one event and return the actions to execute, in order."""
         state = self.state
         if state.over is None:
             self._take(event, now_s)
@@ -241,27 +242,27 @@ class JobMachine:
                 pass
 
     def next_deadline_s(self, now_s: float) -> float | None:
-        """When to send `Ticked` if nothing happens before; None: only an event can help."""
+        """Return when to send `Ticked` if no other event arrives first, or None if there is no deadline."""
         return next_deadline_s(self.state, now_s)
 
     def snapshot(self, most: int | None = None) -> dict[str, Any]:
-        """What `status` shows, as JSON takes it. `most`: see `keepstep.core.job.snapshot`."""
+        """Return the job's status as JSON data. For `most`, see `keepstep.core.job.snapshot`."""
         return snapshot(self.state, most)
 
     def refusal(self, event: Request) -> str | None:
-        """Why a request cannot be met, for whoever asked; None when it can."""
+        """Return why a request would be rejected, or None if it would be accepted."""
         return refusal_of(self.state, event)
 
     def away(self) -> frozenset[str]:
-        """Nodes whose agents have not come back since this controller took the job up."""
+        """Return the nodes whose agents have not rejoined since this controller was restored."""
         return frozenset(self.state.absent)
 
     def to_give_back(self) -> list[ReturnMachine]:
-        """Machines that were borrowed, once the job has ended."""
+        """Return the actions that release preempted machines after the job has ended."""
         return to_give_back(self.state)
 
     def replicas(self) -> dict[str, Any]:
-        """What `replicas` shows: whose state has how many live twins, and where."""
+        """Return the replica table that `keepstep replicas` shows."""
         return replicas(self.state)
 
     def _begin(self) -> None:
@@ -280,7 +281,7 @@ class JobMachine:
             return
         self.state.start_failures = 0
         if self.state.restarting and event.readiness == "hot":
-            self.state.kill(worker.number, "it was built for a world that is started again")
+            self.state.kill(worker.number, "it warmed up before the job was restarted")
             return
         worker.standing, worker.readiness = Standing.PARKED, event.readiness
         worker.pid = event.pid or worker.pid
@@ -289,11 +290,11 @@ class JobMachine:
             holds_too_much(self.state, worker, event.held_bytes)
 
     def _let_spares_rehearse(self) -> None:
-        """Only a spare that no rank waits for: the others are about to be told which rank to build."""
+        """Tell spares to warm up, unless a rank is vacant and they are about to be assigned to it."""
         state = self.state
         if state.over is None and not state.restarting and not state.finishing and state.waiting is None:
             spares = state.spares()
-            if spares is not self._told_to_rehearse:  # the same list until somebody's standing changes
+            if spares is not self._told_to_rehearse:  # cached until a worker's standing changes
                 self._told_to_rehearse = spares
                 for worker in spares:
                     state.stand_by(worker)
@@ -304,7 +305,7 @@ class JobMachine:
         if worker is None:
             return
         if not worker.alive:
-            if worker.status is None:  # evidence that its agent had kept for us
+            if worker.status is None:  # a status that its agent held for later delivery
                 worker.status, worker.phase = event.status, event.phase
             return
         if not event.gone and (state.finishing or not worker.useful):
@@ -320,7 +321,8 @@ class JobMachine:
         if worker is None or not worker.useful or state.ending or state.stopping:
             return
         if state.finishing:
-            # It may just wait for those who have left already; asked twice in vain, it is ended.
+            # It may only be waiting for ranks that have exited. Release it first, and kill it if it is
+            # reported again.
             if worker.released:
                 state.kill(event.worker, event.reason)
             else:
@@ -336,17 +338,24 @@ class JobMachine:
             return
         if state.is_member(event.worker):
             member_lost(
-                state, worker, "suspicion", f"is suspected: {event.reason}", now_s, event.first_evidence_s
+                state,
+                worker,
+                "suspicion",
+                f"is considered failed: {event.reason}",
+                now_s,
+                event.first_evidence_s,
             )
             if state.incident is not None:
                 state.incident.evidence[str(event.worker)] = dict(event.evidence)
         else:
             name = state.name(event.worker)
-            state.say(f"{name} is suspected: {event.reason}; it is replaced, no rank is touched", "warning")
+            state.say(
+                f"{name} is considered failed: {event.reason}; replacing it, no rank is affected", "warning"
+            )
         if state.over is None:
             state.kill(event.worker, event.reason)
 
-    # ---- the end --------------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------------
 
     def _worker_finished(self, event: WorkerFinished, now_s: float) -> None:
         state = self.state
@@ -361,7 +370,7 @@ class JobMachine:
         if not self.state.ledger_lost:
             self.state.ledger_lost = True
             self.state.say(
-                f"the ledger cannot be written ({event.reason}): training goes on, what happens now is not kept",
+                f"cannot write the ledger ({event.reason}): training continues, but events are not recorded",
                 "error",
             )
 
@@ -383,10 +392,10 @@ class JobMachine:
 
 
 def _must_be_silent(state: JobState, event: WorkerSuspected) -> bool:
-    """While a rank waits for a spare to start, survivors stand in collectives that cannot end.
+    """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start.
 
-    Some are a collective behind others then, and silent for as long as the spare takes. One that hangs for
-    reasons of its own is told of again, by its agent, when the next generation is there.
+    Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is
+    really hung, its agent reports it again in the next generation.
     """
     waits = state.waiting is not None and bool(state.gone())
     return waits and event.evidence.get("state") != STOPPED

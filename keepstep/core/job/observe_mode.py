@@ -1,7 +1,7 @@
-"""Mode observe: everything is watched, decided and written down, and nothing is done.
+"""Observe mode: detect failures and record the decisions without acting on them.
 
-Each failure becomes an incident that says what would have been done (`would`). The job itself behaves as it
-would without Keepstep: the first death ends it with that worker's exit code.
+Each failure becomes an incident whose `would` field says what would have been done. The job behaves as it
+does without Keepstep, so the first worker death ends it with that worker's exit code.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from keepstep.exit_codes import EXIT_PEER_LOST
 
 
 def observe(state: JobState, now_s: float, *, held: bool) -> None:
-    """What is due when members are gone or complain: end with the first death, let complaints pass.
+    """End the job if a worker has died, or record a failure report without acting on it.
 
-    `held`: a node may be lost that explains the complaint; its case comes first.
+    If `held` is True, a suspect node may explain the report and is investigated first.
     """
     gone = [number for number in state.gone() if state.members.workers[number].status != 0]
     causes = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
@@ -34,26 +34,28 @@ def observe(state: JobState, now_s: float, *, held: bool) -> None:
     elif state.complaint is not None and not held and now_s >= state.complaint.until_s:
         complaint, state.complaint = state.complaint, None
         lost = [node.name for node in state.suspects() if node.told and state.has_members(node.name)]
-        if lost:  # an incident of its own, told already
+        if lost:  # already reported as a separate incident
             if gone:
-                state.end(1, f"node {', '.join(lost)} is lost; protection only observes", now_s)
+                state.end(1, f"node {', '.join(lost)} is lost; no recovery in observe mode", now_s)
             return
-        reason = f"{state.name(complaint.worker)} reports: {complaint.reason}; nobody died"
+        reason = f"{state.name(complaint.worker)} reports: {complaint.reason}; no worker died"
         incident = state.open_incident("complaint", reason, now_s, complaint.failed_s, None)
         _close(state, incident, _same_map(state), now_s)
         if gone:
-            state.end(1, f"{reason}; protection only observes", now_s)
+            state.end(1, f"{reason}; no recovery in observe mode", now_s)
 
 
 def observe_node(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
-    """A node would be given up. Its agent may come back all the same: nobody there is touched."""
+    """Record that a node would be declared lost. Its workers keep running, and its agent may still return."""
     lost = [worker for worker in state.members.of_node(node.name) if state.is_member(worker.number)]
     if not lost:
         found = f"node {node.name} is lost: {reason}"
-        observe_reserve(state, "node", found, f"would give up node {node.name}; no rank is touched", now_s)
+        observe_reserve(
+            state, "node", found, f"would declare node {node.name} lost; no rank is affected", now_s
+        )
         return
     for worker in lost:
-        text = f"{state.name(worker.number)} is lost with node {node.name} ({reason})"
+        text = f"{state.name(worker.number)} was lost with node {node.name} ({reason})"
         incident = state.open_incident(
             "node", text, now_s, min(node.since_s, now_s), victim_of(state, worker, "node", text)
         )
@@ -61,8 +63,8 @@ def observe_node(state: JobState, node: NodeFacts, reason: str, now_s: float) ->
 
 
 def observe_reserve(state: JobState, cause: str, found: str, would: str, now_s: float) -> None:
-    """Something that plays no rank would be ended: an incident as well, for those who read what would be done."""
-    if state.incident is not None:  # a rank's own case is being gathered
+    """Record an incident for a spare, or a node without ranks, that would have been removed."""
+    if state.incident is not None:  # a rank's incident is still collecting victims
         state.say(f"observe: {found}: {would}", "warning")
         return
     incident = state.open_incident(cause, found, now_s, None, None)
@@ -70,27 +72,27 @@ def observe_reserve(state: JobState, cause: str, found: str, would: str, now_s: 
 
 
 def observe_suspect(state: JobState, worker: Worker, event: WorkerSuspected, now_s: float) -> None:
-    """A suspect is left alone. Told once for each step at which it stands still."""
+    """Record a suspected worker without killing it, once for each step in which it stalls."""
     if state.observed.get(worker.number) == worker.step:
         return
     state.observed[worker.number] = worker.step
     name = state.name(worker.number)
     if not state.is_member(worker.number):
         found, text = (
-            f"{name} is suspected: {event.reason}",
-            f"would end and replace {name}; no rank is touched",
+            f"{name} is considered failed: {event.reason}",
+            f"would kill and replace {name}; no rank is affected",
         )
         observe_reserve(state, "suspicion", found, text, now_s)
         return
-    victim = victim_of(state, worker, "suspicion", f"{name} is suspected: {event.reason}")
+    victim = victim_of(state, worker, "suspicion", f"{name} is considered failed: {event.reason}")
     incident = state.open_incident("suspicion", victim.reason, now_s, event.first_evidence_s, victim)
     incident.evidence[str(worker.number)] = dict(event.evidence)
     _close(state, incident, _replacement(state, [worker.number], fence=True), now_s)
 
 
 def observe_hardware(state: JobState, worker: Worker, summary: str, now_s: float) -> None:
-    """A machine's error: the rank would have been replaced; the job ends as the script's own failure."""
-    reason = f"{state.name(worker.number)} failed with a machine's error ({summary})"
+    """Record that a rank with a hardware error would be replaced. The job then ends as for a script error."""
+    reason = f"{state.name(worker.number)} failed with a hardware error ({summary})"
     victim = victim_of(state, worker, "hardware", reason)
     incident = state.open_incident("hardware", reason, now_s, None, victim)
     _close(state, incident, _replacement(state, [worker.number]), now_s)
@@ -99,7 +101,7 @@ def observe_hardware(state: JobState, worker: Worker, summary: str, now_s: float
 def victim_of(
     state: JobState, worker: Worker, cause: str, reason: str, lost_s: float | None = None
 ) -> Victim:
-    """A member that is gone or given up, with its rank."""
+    """Build the `Victim` for a member that has exited or was declared lost."""
     rank = state.rank_of(worker.number)
     assert rank is not None
     return Victim(
@@ -116,12 +118,12 @@ def victim_of(
 
 def _end_with(state: JobState, causes: Sequence[int], now_s: float) -> None:
     incident = state.incident
-    why = incident.reason if incident is not None else "a member is gone"
+    why = incident.reason if incident is not None else "a worker was lost"
     first = incident.victims[0].worker if incident is not None and incident.victims else causes[0]
     code = exit_code_of(state.members.workers[first].status) or 1
     if incident is not None:
         _close(state, incident, _replacement(state, causes), now_s)
-    state.end(code, f"{why}; protection only observes", now_s)
+    state.end(code, f"{why}; no recovery in observe mode", now_s)
 
 
 def _close(state: JobState, incident: Incident, would: dict[str, Any], now_s: float) -> None:
@@ -134,8 +136,8 @@ def _same_map(state: JobState) -> dict[str, Any]:
     assert state.newest is not None
     number = state.newest.number + 1
     if not state.setup_over:
-        return _restart("would start every rank again from the script's first line")
-    text = f"would append generation {number} with the same map and compute the step under way again"
+        return _restart("would restart all ranks from the start of the script")
+    text = f"would reconnect the same workers as generation {number} and retry the current step"
     return _would(text, generation=number, course="same_map", recomputed=1)
 
 
@@ -148,11 +150,11 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
         else "would "
     )
     if not state.setup_over:
-        return _restart(f"{begin}start every rank again from the script's first line (setup)")
+        return _restart(f"{begin}restart all ranks from the start of the script (failure during setup)")
     vacant = vacant_ranks(newest, gone)
     if orphans := [rank for rank in vacant if not _has_twin(state, rank, vacant)]:
         ranks = ", ".join(map(str, orphans))
-        text = f"{begin}start the script again from its own checkpoint: rank {ranks} has no live twin"
+        text = f"{begin}restart the script from its own checkpoint: rank {ranks} has no live replica"
         return _would(text, course="rollback", lost=state.published)
     spares = [worker for worker in state.spares() if worker.number not in gone]
     served = vacant[: len(spares)]
@@ -162,13 +164,13 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
         ranks = ", ".join(map(str, missing))
         parts.append(f"start a worker for rank {ranks} on a free slot, or wait for one (no spare)")
     number = newest.number + 1
-    steps = "0 committed steps lost, 1 computed again at most"
-    text = f"{begin}append generation {number} and {' and '.join(parts)}; {steps}"
+    steps = "0 committed steps lost, at most 1 recomputed"
+    text = f"{begin}start generation {number} and {' and '.join(parts)}; {steps}"
     return _would(text, generation=number, chosen=chosen, vacant=missing, course="rebuilt", recomputed=1)
 
 
 def _has_twin(state: JobState, rank: int, vacant: Sequence[int]) -> bool:
-    """Whether a living rank holds the same bytes; where that was never told, it is assumed."""
+    """Return whether a live rank holds the same shard. Assume so if the shard is unknown."""
     shard = state.shards.get(rank)
     if shard is None:
         return True

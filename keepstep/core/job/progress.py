@@ -1,4 +1,4 @@
-"""What members report: how far they are, what failed, what the verdict was, that training goes on."""
+"""Handle members' reports of progress, failures, recovery plans and resumed training."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from keepstep.core.scheduling.migration import enter_now, retire_donors
 from keepstep.core.state.incident import Incident
 from keepstep.core.state.job_state import Complaint, JobState
 
-TOLD_WITHIN_S = 5.0  # after the announcement; usually everybody has said by then that it is back
-# One more step may be published by ranks that had passed its gate before.
+TOLD_WITHIN_S = 5.0  # after the announcement; by then all members have usually reported resuming
+# Ranks that had already passed the commit barrier can still publish one step, so two are needed as evidence.
 EVIDENT_STEPS = 2
 
 
 def counts(state: JobState, worker: int, generation: int) -> bool:
-    """Whether a report comes from a member about the newest generation."""
+    """Return whether a report is from a member and about the newest generation."""
     newest = state.newest
     return newest is not None and generation == newest.number and state.is_member(worker)
 
 
 def _members_among(state: JobState, workers: Iterable[int]) -> list[int]:
-    """Those who belong to the generation that counts now: the question for thousands at once."""
+    """Return the workers that belong to the generation in effect. A bulk version of `is_member`."""
     places = {} if state.restarting else state.places
     return [worker for worker in workers if worker in places]
 
 
 def learn_published(state: JobState, worker: int, published: int) -> None:
-    """How many steps all ranks hold. Only members count: another world's steps mean nothing."""
+    """Advance the published step count. Non-members are ignored, because their steps may predate a restart."""
     if not state.is_member(worker) or published <= state.published:
         return
     state.published = published
@@ -51,7 +51,7 @@ def complained(state: JobState, event: FailureReported, now_s: float) -> None:
         state.release((event.worker,))
         return
     if state.moves.pending and event.generation == state.newest.number - 1:
-        # The switch cannot come through the gate any more: what failed is mended by entering it now.
+        # The commit barrier can no longer signal the switch, so recover by forcing it now.
         enter_now(state, f"{state.name(event.worker)} reports: {event.reason}")
     if event.generation != state.newest.number:
         return
@@ -69,7 +69,7 @@ def complained(state: JobState, event: FailureReported, now_s: float) -> None:
 def progressed(
     state: JobState, generation: int, published: int, steps: Mapping[int, int], now_s: float
 ) -> None:
-    """`steps`: worker -> committed steps."""
+    """Record progress. `steps` maps workers to their committed steps."""
     told = _members_among(state, steps)
     for number in told:
         state.members.workers[number].step = steps[number]
@@ -82,7 +82,7 @@ def progressed(
 
 
 def _see_it_over(state: JobState, incident: Incident, now_s: float) -> None:
-    """Who has resumed may never be told: its agent died with the word. New steps of all ranks say it as well."""
+    """Close the incident once all ranks publish new steps. A `Resumed` report is lost if its agent dies."""
     since_s = incident.opened_s if incident.announced_s is None else incident.announced_s
     if state.gone() or state.complaint is not None or state.moves.pending or now_s < since_s + TOLD_WITHIN_S:
         return
@@ -93,7 +93,7 @@ def _see_it_over(state: JobState, incident: Incident, now_s: float) -> None:
 
 
 def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -> None:
-    """What members of the newest generation were told, all of them the same; others do not count."""
+    """Record a recovery plan reported by members of the newest generation, and roll back if it requires that."""
     newest = state.newest
     told = _members_among(state, event.connected_s)
     if newest is None or event.generation != newest.number or not told:
@@ -101,7 +101,7 @@ def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -
     if state.moves.pending:
         first = told[0]
         enter_now(state, f"{state.name(first)} has entered generation {event.generation}")
-        if state.incident is not None:  # until then it waited for its step
+        if state.incident is not None:  # until then it was waiting for the switch step
             state.incident.announced_s = now_s - event.connected_s[first] - event.voted_s.get(first, 0.0)
     if event.target is None:
         state.say(f"generation {event.generation}: {event.reason}", "error")
@@ -113,12 +113,12 @@ def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -
     if state.incident is not None:
         state.incident.learn_verdict(event, told, now_s)
     first, state.judged = event.generation != state.judged, event.generation
-    # All members say the same, and whoever is late finds steps that were published since.
-    # Told again to a restarted controller the verdict may be older than steps that are published by now.
+    # Check only the first report: all are equal, and steps may be published before a late one arrives. A plan
+    # resent to a restarted controller can also be older than the published steps.
     held = state.published if state.published_before is None else state.published_before
     if first and event.target < held:
         lost = held - event.target
-        text = f"generation {event.generation} goes back from step {held} to {event.target}"
+        text = f"generation {event.generation} rolls back from step {held} to {event.target}"
         state.say(f"{text}: {lost} committed steps are lost ({event.reason})", "error")
         state.persist("note", {"about": "rollback", "text": text})
         state.published = event.target
@@ -128,7 +128,7 @@ def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -
 
 
 def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: float) -> None:
-    """`steps`: worker -> committed steps."""
+    """Record resumed members, and close the incident once all have. `steps` maps workers to committed steps."""
     if state.newest is None or generation != state.newest.number:
         return
     told = _members_among(state, steps)
@@ -142,24 +142,24 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
     state.resumed.update(told)
     state.start_failures = 0
     if len(state.resumed) < len(state.newest.ranks):
-        return  # the usual case, as often as there are ranks
+        return  # the common case, reached once per rank
     if not state.resumed.issuperset(state.newest.ranks) or state.gone():
         return
     if state.incident is not None and not state.incident.generations:
-        return  # an earlier controller's: what is said again is older than the failure
+        return  # a restored incident: these resent reports predate the failure
     _training_goes_on(state, max(steps[number] for number in told), now_s)
 
 
 def _training_goes_on(state: JobState, step: int, now_s: float) -> None:
     incident = state.close_incident(now_s)
-    if incident is None:  # an earlier controller's
+    if incident is None:  # an earlier controller closed it
         retire_donors(state)
         return
     total_s = incident.total_s() or 0.0
     state.say(
-        f"incident {incident.number} is over ({incident.resolution}) after {total_s:.3f} s: training goes on "
-        f"at step {step}; committed steps lost {incident.steps_lost}, "
-        f"steps computed again {incident.steps_recomputed}"
+        f"incident {incident.number} resolved ({incident.resolution}) after {total_s:.3f} s: training "
+        f"resumed at step {step}; committed steps lost {incident.steps_lost}, steps recomputed "
+        f"{incident.steps_recomputed}"
     )
     retire_donors(state)
     say_replicas(state)

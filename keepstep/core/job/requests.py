@@ -1,4 +1,4 @@
-"""What people ask a job for: which requests there are, why one cannot be met, and who takes it in."""
+"""Validate and dispatch user requests: migrations, drains and backfill jobs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Request = MigrationRequested | DrainRequested | UndrainRequested | BackfillAdded
 
 
 def refusal_of(state: JobState, request: Request) -> str | None:
-    """Why a request cannot be met, for whoever asked; None when it can."""
+    """Return why a request would be rejected, or None if it would be accepted."""
     match request:
         case MigrationRequested():
             return move_refusal(state, request.rank, request.to)
@@ -37,7 +37,7 @@ def refusal_of(state: JobState, request: Request) -> str | None:
 
 
 def take_request(state: JobState, request: Request, now_s: float) -> None:
-    """Carry it out; one that cannot be met any more is refused aloud."""
+    """Execute a request. Each handler validates it again, because the state may have changed."""
     match request:
         case MigrationRequested():
             move_requested(state, request, now_s)

@@ -1,6 +1,7 @@
-"""A controller that comes back: its state rebuilt from what the earlier one wrote down.
+"""Rebuild a restarted controller's state from the ledger.
 
-Processes are believed to live until their agent joins and names those that do.
+Workers are assumed to be alive until their agent rejoins and lists the live ones. Ledgers of earlier releases
+must stay readable, so the strings matched here cannot change.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from keepstep.core.state.nodes import UNDATED, Link, NodeFacts
 
 
 def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -> None:
-    """Fill `state` from the ledger. Raises ValueError when generations do not follow each other.
+    """Fill `state` from the ledger. Raises ValueError if the generations are not consecutive.
 
-    `clock_shift_s`: what this controller's clock shows more than the earlier one's did at the same moment.
+    `clock_shift_s` is this controller's clock minus the earlier controller's.
     """
     open_incident: Mapping[str, Any] | None = None
     for entry in entries:
@@ -50,7 +51,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                     if open_incident is not None:
                         open_incident = {**open_incident, "resolution": body.get("resolution", "")}
             case "end":
-                # Written, but perhaps not carried out any more.
+                # The end was persisted, but may not have been executed.
                 state.over = EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"]))
                 state.actions.append(state.over)
     newest = state.newest
@@ -61,9 +62,9 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
         if newest is not None and any(worker.number in g.members for g in state.generations):
             worker.standing = Standing.PLAYING
     if open_incident is not None:
-        # Who has come back to training says so again; whoever is gone is missing when its agent joins.
+        # Resumed members will report again, and dead ones are found when their agent rejoins.
         state.incident = incident_from_body(open_incident, clock_shift_s)
-        state.say(f"incident {state.incident.number} is taken up again: {state.incident.reason}", "warning")
+        state.say(f"continuing with incident {state.incident.number}: {state.incident.reason}", "warning")
 
 
 def _generation(state: JobState, body: Mapping[str, Any]) -> None:
@@ -148,7 +149,7 @@ def _note(state: JobState, body: Mapping[str, Any]) -> None:
 
 
 def _move(state: JobState, body: Mapping[str, Any]) -> None:
-    """A move that was asked for and not ended begins anew: what its target had copied is not counted on."""
+    """Restore a migration. An unfinished one starts over, ignoring what its target had copied."""
     rank = int(body["rank"])
     if body["stage"] != Stage.ASKED.value:
         state.moves.by_rank.pop(rank, None)

@@ -1,7 +1,4 @@
-"""How a job comes to its end: stopped, failed, or all ranks through their last gate.
-
-What the script itself brings about: an error of its own, a use that is refused, an end before the last gate.
-"""
+"""End a job: on a stop request, a script error, a usage error, an early exit or the completion of training."""
 
 from __future__ import annotations
 
@@ -19,8 +16,8 @@ from keepstep.core.state.job_state import Ending, JobState
 from keepstep.core.state.membership import Standing, Worker
 from keepstep.exit_codes import EXIT_USAGE
 
-LEFT_THE_LOOP = "DONE"  # the page's name for it
-CURE = " (work handed to run.finish() is protected: a replacement does it)"
+LEFT_THE_LOOP = "DONE"  # the phase's name in the shared-memory segment
+CURE = " (pass that work to run.finish(), so that a replacement can redo it)"
 
 
 def pursue_end(state: JobState, now_s: float) -> None:
@@ -39,18 +36,18 @@ def pursue_end(state: JobState, now_s: float) -> None:
 
 
 def _others_have_decided(state: JobState) -> bool:
-    """A rank has ended itself: the others have as well, or one misses it in a collective and so goes on."""
+    """Return whether, after one rank exited, the others have all exited or one has continued and failed."""
     assert state.newest is not None
     workers = state.members.workers
     return state.complaint is not None or not any(workers[number].alive for number in state.newest.ranks)
 
 
 def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
-    """One has passed the last gate and come to the script's end: every rank holds the last step."""
+    """Begin shutdown when the first worker finishes, which proves that every rank holds the last step."""
     assert state.newest is not None
     state.finishing, state.final_step = True, event.step
     if state.incident is not None and event.generation is not None and event.generation < state.newest.number:
-        # It will not be repaired: who left the loop in an older generation does not come back.
+        # Recovery is impossible, because workers that left the loop in an older generation do not return.
         for victim in state.incident.victims:
             state.cut_short.setdefault(victim.rank, victim.worker)
     cut_short = {str(rank): worker for rank, worker in state.cut_short.items()}
@@ -66,7 +63,7 @@ def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
 
 
 def _release_late(state: JobState, players: Sequence[Worker], now_s: float) -> None:
-    """Whoever is still in the last gate may wait for those who have left: nobody has to."""
+    """Release workers that are still in the final commit barrier, where they may wait for exited peers."""
     late = [w for w in players if w.useful and not w.finished and not w.released]
     if not late:
         state.release_at_s = None
@@ -78,7 +75,7 @@ def _release_late(state: JobState, players: Sequence[Worker], now_s: float) -> N
 
 
 def everybody_left(state: JobState) -> bool:
-    """Every member ended by itself with status 0, though none said that it had finished."""
+    """Return whether every member exited with status 0, even if none reported finishing."""
     if state.restarting or state.newest is None:
         return False
     workers = state.members.workers
@@ -94,7 +91,7 @@ def pursue_finish(state: JobState, now_s: float) -> None:
         return
     state.release_at_s = None
     if any(worker.status is None for worker in everybody):
-        # Its agent still has to say how it ended.
+        # Wait for the agent to report the exit status.
         if state.status_until_s is None:
             state.status_until_s = now_s + state.config.exit_wait_s
         if now_s < state.status_until_s:
@@ -106,7 +103,7 @@ def pursue_finish(state: JobState, now_s: float) -> None:
     failed = [end for end in ends if end.exit_code]
     for end in ends:
         if end.text and not end.exit_code:
-            state.say(f"{end.text}; every step is committed, so this is no failure", "warning")
+            state.say(f"{end.text}; all steps are committed, so the job has not failed", "warning")
     if not failed:
         state.end(0, "all ranks have finished", now_s)
         return
@@ -118,18 +115,18 @@ def pursue_finish(state: JobState, now_s: float) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _End:
-    """How a rank's last player ended, in words where there is something to say."""
+    """How a rank's last worker exited, with a message if there is anything to report."""
 
     exit_code: int = 0
     text: str = ""
-    curable: bool = False  # by `run.finish`
+    curable: bool = False  # `run.finish` would have prevented it
 
 
 def _end_of(state: JobState, rank: int) -> _End:
-    """What a rank does after its loop is the script's own: whether it was done tells the exit code.
+    """Return a rank's exit code and message, based on whether its code after the training loop completed.
 
-    Only rank 0 is taken to have something to do there when it had not left its last gate: a script that
-    saves on every rank says so by dying in it.
+    If a worker died before leaving the final commit barrier, only rank 0 is assumed to have had work left.
+    For other ranks, only a death inside that code counts as a failure.
     """
     assert state.newest is not None
     worker = state.members.workers[state.cut_short.get(rank, state.newest.ranks[rank])]
@@ -138,20 +135,20 @@ def _end_of(state: JobState, rank: int) -> _End:
         return _End()
     who = f"rank {rank} (worker {worker.number}) {say_status(worker.status)}"
     if worker.finished:
-        return _End(exit_code=code, text=f"{who} after the end of its loop")
+        return _End(exit_code=code, text=f"{who} after its training loop ended")
     if worker.phase == LEFT_THE_LOOP:
         return _End(
             exit_code=code,
-            text=f"{who} in what the script does after its loop: that may be missing or half done",
+            text=f"{who} in the code after the training loop, which may not have completed",
             curable=True,
         )
-    where = "in its last gate" if worker.phase else "after its last step"
-    text = f"{who} {where}: what the script does there after its loop was not done"
+    where = "in the final commit barrier" if worker.phase else "after its last step"
+    text = f"{who} {where}: its code after the training loop did not run"
     return _End(exit_code=code if rank == 0 else 0, text=text, curable=True)
 
 
 def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
-    """An error of the script ends the job, one of the machine is a death."""
+    """End the job for a script error, or treat a hardware error as the worker's death."""
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping or worker.standing is Standing.EXITED:
         return
@@ -166,12 +163,12 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
             observe_hardware(state, worker, event.summary, now_s)
         elif event.hardware and not state.finishing:
             if worker.useful:
-                text = f"failed with a machine's error ({event.summary})"
+                text = f"failed with a hardware error ({event.summary})"
                 member_lost(state, worker, "hardware", text, now_s, None, event.summary)
                 state.kill(event.worker, event.summary)
             return
     elif state.generations and not state.restarting:
-        state.say(f"{name} failed while it rehearsed; it is replaced, no rank is touched", "warning")
+        state.say(f"{name} failed during warm-up; replacing it, no rank is affected", "warning")
         state.kill(event.worker, event.summary)
         return
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
@@ -182,7 +179,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
 
 
 def usage_refused(state: JobState, event: UsageRejected, now_s: float) -> None:
-    """What cannot work in a rank cannot work at all; what a spare rehearses ends only the spare."""
+    """End the job for a usage error in a rank. In a spare, kill only that spare."""
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping:
         return
@@ -198,9 +195,9 @@ def usage_refused(state: JobState, event: UsageRejected, now_s: float) -> None:
 
 
 def script_ended(state: JobState, event: ScriptEnded, now_s: float) -> None:
-    """A rank's process is about to exit by itself, and its status will say what that means (`process_lost`).
+    """Note that a rank's process is about to exit. `process_lost` acts on its exit status.
 
-    Its connections end before it does: who complains of that waits for the status, too.
+    Its connections close before it exits, so failure reports from its peers also wait for that status.
     """
     worker = state.members.workers.get(event.worker)
     if worker is None or not worker.useful or not state.is_member(event.worker) or state.finishing:

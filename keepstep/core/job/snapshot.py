@@ -1,4 +1,4 @@
-"""What `status` shows of a job: one JSON-able picture of the controller's state."""
+"""The JSON snapshot of the controller's state that `keepstep status` shows."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.core.state.nodes import Link, NodeFacts
 
 
 def job_phase(state: JobState) -> str:
-    """One word: setup, running, migrating, recovering, waiting, finished or failed."""
+    """Return "setup", "running", "migrating", "recovering", "waiting", "finished" or "failed"."""
     if state.over is not None:
         return "finished" if state.over.exit_code == 0 else "failed"
     if state.finishing:
@@ -30,10 +30,10 @@ def job_phase(state: JobState) -> str:
 
 
 def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
-    """Generation, ranks, spares, free slots, the open incident and what is waited for.
+    """Return the generation, ranks, spares, free slots, open incident and current wait.
 
-    `most`: of a larger world only some ranks are pictured, those that stand apart (see `_apart`). Thousands take a
-    while, in which nobody is heard.
+    With more than `most` ranks, only notable ones are listed (see `_apart`), because listing thousands blocks
+    the controller.
     """
     newest = None if state.restarting else state.newest
     members = state.members
@@ -86,10 +86,10 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
 
 
 def _apart(state: JobState, players: Sequence[int], most: int) -> Iterable[int]:
-    """The ranks that do not play or lag behind, `most` of each kind, and those of `most` nodes whose agents are away.
+    """Select up to `most` lost ranks, up to `most` lagging ranks, and the ranks of `most` unreachable nodes.
 
-    Of further such nodes one each: they are counted. The slowest and the fastest are always among them: they tell how
-    far the job is.
+    Further unreachable nodes contribute one rank each, so that they can be counted. The slowest and fastest
+    ranks are always included, to show the job's progress.
     """
     workers = state.members.workers
     steps = [worker.step if (worker := workers.get(number)) else 0 for number in players]
@@ -117,7 +117,7 @@ def _node(state: JobState, facts: NodeFacts) -> dict[str, Any]:
 
 
 def _spare(state: JobState, worker: Worker) -> dict[str, Any]:
-    """One that parks is on its way until all checks are done."""
+    """Describe a spare. Its readiness is left empty until all of its checks have passed."""
     body = _worker(worker, worker.number)
     return body if called_ready(state, worker) else {**body, "readiness": ""}
 
@@ -132,6 +132,6 @@ def _worker(worker: Worker | None, number: int, last_step: int = 0) -> dict[str,
         "standing": worker.standing.value,
         "readiness": "warm" if worker.readiness == BEFORE_INIT else worker.readiness,
         "pid": worker.pid or None,
-        # The last gate counts like a step, and is none.
+        # The final commit barrier increments the counter but is not a step.
         "step": min(worker.step, last_step or worker.step),
     }

@@ -1,4 +1,4 @@
-"""The world's start, and its start anew: enough nodes, enough workers, ranks in the order of the slots."""
+"""Start or restart all ranks: wait for enough nodes and workers, then assign ranks in slot order."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ SLOTS_NAMED = 3
 
 
 def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -> None:
-    """End every worker that has begun; the next generation starts at the script's first line."""
+    """Kill every worker that has reached init(). The next generation starts from the top of the script."""
     assert state.incident is not None
     state.incident.resolution = resolution
     renew_budget(state, now_s)
     if state.restarts.counted >= state.config.max_restarts and not state.config.observe:
         state.end(
             state.last_exit_code or 1,
-            f"{reason}; the world was started again {state.restarts.counted} times already "
-            f"(max restarts {state.config.max_restarts})",
+            f"{reason}; the job has already been restarted {state.restarts.counted} times (max "
+            f"restarts {state.config.max_restarts})",
             now_s,
         )
         return
@@ -41,12 +41,12 @@ def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
-    state.say(f"{reason}: every rank starts again from the script's first line", "warning")
+    state.say(f"{reason}: restarting all ranks from the start of the script", "warning")
     state.restarting, state.published, state.setup_over = True, 0, False
     state.complaint = state.waiting = state.gather_until_s = None
-    reclaim_all(state, "every rank starts again", now_s)
+    reclaim_all(state, "all ranks are restarting", now_s)
     for worker in state.members.useful():
-        # A worker that has not reached init() has seen nothing of the old world.
+        # A worker that has not reached init() holds no state from before the restart.
         if worker.standing is not Standing.STARTING:
             state.kill(worker.number, reason)
 
@@ -60,17 +60,17 @@ def gather_world(state: JobState, now_s: float) -> None:
         what = f"{missing_nodes} of {state.config.nodes} nodes to join"
         wait_for(state, what, now_s, gives_up=True)
         return
-    use_barred_slots(state, size - state.members.useful_count(), f"for a world of {size}")
+    use_barred_slots(state, size - state.members.useful_count(), f"for world size {size}")
     assign_ranks(state, now_s)
     wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.useful_count()
     if wanted > 0:
-        state.start_workers(state.free_slots()[:wanted], "the world starts")
+        state.start_workers(state.free_slots()[:wanted], "job start")
     if runs_unprotected(state):
         supervise(state, now_s)
         return
     leaving = [job for (node, _), job in state.fill.borrowed.items() if node not in state.suspected]
-    if leaving:  # told again: an earlier controller may have ended before it could tell them
-        reclaim_all(state, "every rank starts again", now_s)
+    if leaving:  # repeated, in case an earlier controller exited before sending it
+        reclaim_all(state, "all ranks are restarting", now_s)
     if not leaving and state.members.parked_count() >= size and len(spares := state.spares()) >= size:
         state.waiting = None
         chosen = _first_in_slot_order(state, spares, now_s)
@@ -78,7 +78,7 @@ def gather_world(state: JobState, now_s: float) -> None:
             numbers = [worker.number for worker in chosen]
             store = store_node(state, frozenset(numbers).__contains__)
             generation = fresh_generation(state.generations, numbers, store)
-            state.append(generation, f"{size} workers are there: all ranks start at step 0", now_s)
+            state.append(generation, f"{size} workers are ready: all ranks start at step 0", now_s)
             for worker in state.members.useful():
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")
@@ -89,10 +89,13 @@ def gather_world(state: JobState, now_s: float) -> None:
     what = f"{size - state.members.parked_count()} of {size} workers to reach keepstep.init()"
     if useful < size:
         missing = size - useful
-        what = f"{missing} free slot{'s' if missing > 1 else ''} for a world of {size}{_kept_out(state)}"
+        what = f"{missing} free slot{'s' if missing > 1 else ''} for world size {size}{_kept_out(state)}"
     elif state.members.parked_count() >= size and state.moves.draining:
         drained = ", ".join(sorted(state.moves.draining))
-        what = f"{size - len(state.spares())} of {size} workers outside of what is drained ({drained})"
+        what = (
+            f"{size - len(state.spares())} of {size} workers on nodes that are not drained (drained: "
+            f"{drained})"
+        )
     elif leaving:
         what = say_leaving(leaving)
     elif state.members.launch.notice_at_s is None and before_init(state):
@@ -103,7 +106,7 @@ def gather_world(state: JobState, now_s: float) -> None:
 
 
 def _kept_out(state: JobState) -> str:
-    """Which slots there are that nobody may use, for whoever reads why a job has not begun."""
+    """Describe the quarantined slots, to explain why the job has not started."""
     lost = sorted(state.members.quarantined)
     named = ", ".join(f"slot {slot} of {node}" for node, slot in lost[:SLOTS_NAMED])
     more = f" and {len(lost) - SLOTS_NAMED} more" if len(lost) > SLOTS_NAMED else ""
@@ -111,7 +114,7 @@ def _kept_out(state: JobState) -> str:
 
 
 def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float) -> list[Worker]:
-    """The workers for ranks 0..N-1: those of the first slots, unless they keep us waiting."""
+    """Choose the workers for ranks 0..N-1, preferring the first slots unless those are slow to start."""
     living = [worker for worker in state.members.useful() if worker.standing is not Standing.PLAYING]
     preferred = in_rank_order(state, living)
     if all(worker.standing is Standing.PARKED for worker in preferred):

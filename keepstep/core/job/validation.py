@@ -1,6 +1,6 @@
-"""What a report claims and cannot be true: a rank that does not exist, a generation of the future, a negative size.
+"""Detect impossible reports, such as an unknown rank, a future generation or a negative size.
 
-Pure; who sent it, and what follows, is the caller's affair. What is merely unlikely is believed.
+Unlikely values are accepted. The caller decides what to do about the sender.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 from keepstep.core.events import StateDescribed
 from keepstep.core.types import StatePart
 
-MOST_STEPS = 1 << 53  # as far as JSON's numbers are whole everywhere
+MOST_STEPS = 1 << 53  # the largest integer that every JSON parser represents exactly
 MOST_BYTES = 1 << 60
-MOST_HELD_BYTES = 1 << 48  # by one rank: more than a process can address
+MOST_HELD_BYTES = 1 << 48  # per rank; more than a process can address
 MOST_SECONDS = 1e9
-# Each field that some report has, and the most that it can be.
+# Upper bounds by field name.
 _NUMBERS: dict[str, float] = {
     **dict.fromkeys(("step", "published", "recomputed", "target"), MOST_STEPS),
     **dict.fromkeys(("bytes", "free_bytes"), MOST_BYTES),
@@ -29,27 +29,27 @@ _SHOWN = 80  # characters of a name
 
 @functools.cache
 def _limits(kind: type) -> tuple[list[tuple[str, float]], list[tuple[str, float]]]:
-    """Those of the fields above that this kind of report has."""
+    """Return the limits that apply to this type of report."""
     fields = {field.name: str(field.type) for field in dataclasses.fields(kind)}
     numbers = [(name, most) for name, most in _NUMBERS.items() if name in fields]
-    # Other messages have fields of these names that are told of no worker.
+    # Other messages use these names for fields that are not per-worker mappings.
     of_several = [(name, most) for name, most in _OF_SEVERAL.items() if "Mapping" in fields.get(name, "")]
     return numbers, of_several
 
 
 def doubt(report: Any, *, world_size: int, newest: int | None) -> str | None:
-    """Why the report cannot be true; None: it can. `newest`: the newest generation that was announced, if known."""
+    """Return why a report is impossible, or None. `newest` is the newest announced generation, if known."""
     generation = getattr(report, "generation", None)
     if isinstance(
         generation, int
-    ):  # an announcement holds the whole map: whoever may not send one is told so
+    ):  # an announcement holds a `Generation` instead, and its sender is checked elsewhere
         if generation < 0:
             return f"there is no generation {generation}"
         if newest is not None and generation > newest:
             return f"generation {generation} was never announced, the newest is {newest}"
     rank = getattr(report, "rank", None)
     if rank is not None and not 0 <= rank < world_size:
-        return f"there is no rank {rank} in a world of {world_size}"
+        return f"there is no rank {rank} with world size {world_size}"
     kind: type = type(report)
     numbers, of_several = _limits(kind)
     for name, most in numbers:
@@ -80,5 +80,5 @@ def _doubt_state(parts: Iterable[StatePart]) -> str | None:
             if not 0 <= value <= MOST_HELD_BYTES:
                 return f"{name[:_SHOWN]} of the part {part.part[:_SHOWN]!r} cannot be {value}"
         if max(part.largest.values(), default=0) > part.bytes:
-            return f"a tensor of the part {part.part[:_SHOWN]!r} cannot be larger than all of it"
+            return f"a tensor of the part {part.part[:_SHOWN]!r} cannot be larger than the whole part"
     return None if held_bytes <= MOST_HELD_BYTES else f"one rank cannot hold {held_bytes} bytes"

@@ -1,6 +1,6 @@
-"""What a policy's decision means for the job: it is written down with its reason, then made by the rules that exist.
+"""Persist the health policy's decisions and apply them to the job.
 
-Migrations and drains are planned moves; a rebuilt rank counts as lost. Nothing is judged here.
+Migrations and drains are handled by `scheduling.migration`. A rank that is to be rebuilt is treated as lost.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ NOTE = "policy"
 
 
 def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
-    """One signal of one source. Before ranks can be moved at all it is kept for then, the newest of its kind."""
+    """Evaluate a signal. During setup, when ranks cannot migrate, defer the newest signal of each kind."""
     if event.node not in state.members.slots or _ends(state):
         return
     if state.restarting or not state.setup_over:
@@ -35,7 +35,7 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
 
 
 def pursue_policy(state: JobState, now_s: float) -> None:
-    """Signals that were seen too early."""
+    """Evaluate the signals that were deferred during setup."""
     if not state.policy.later or state.restarting or not state.setup_over or _ends(state):
         return
     waiting, state.policy.later = state.policy.later, {}
@@ -45,7 +45,7 @@ def pursue_policy(state: JobState, now_s: float) -> None:
 
 
 def recall_decision(state: JobState, body: Mapping[str, Any]) -> None:
-    """An entry of an earlier controller."""
+    """Restore a decision from an earlier controller's ledger entry."""
     state.policy.recalled.append(body)
     if body["dry_run"]:
         return
@@ -103,9 +103,9 @@ def _say(state: JobState, decision: Decision, dry: bool) -> None:
         whom = f" {decision.signal.node}"
     what = f"{decision.action.value}{whom}"
     if decision.refused:
-        state.say(f"policy: no {what}, because {decision.refused}; {decision.reason}", "warning")
+        state.say(f"policy: cannot {what}: {decision.refused}; {decision.reason}", "warning")
     elif dry:
-        state.say(f"policy (nothing is done): would {what}; {decision.reason}", "warning")
+        state.say(f"policy (dry run): would {what}; {decision.reason}", "warning")
     elif decision.action is not Act.IGNORE:
         state.say(f"policy: {what}; {decision.reason}", "warning")
 
@@ -126,7 +126,7 @@ def _whereabouts(state: JobState, event: SignalSeen) -> Whereabouts:
 
 
 def _impossible(state: JobState, decision: Decision) -> str:
-    """Why the job cannot do it now; "" when it can."""
+    """Return why the decision cannot be executed now, or ""."""
     match decision.action:
         case Act.MIGRATE:
             refusals = (move_refusal(state, rank, "") for rank in decision.ranks)
@@ -139,11 +139,11 @@ def _impossible(state: JobState, decision: Decision) -> str:
 
 
 def _no_replica(state: JobState, decision: Decision) -> str:
-    """A rank is given up only where it can be rebuilt: what its machine holds may be all there is."""
+    """Return why the ranks cannot be rebuilt, or "". Their machine may hold the only copy of their state."""
     assert state.newest is not None
     lost = _lost(state, decision)
     if (why := unprotected(state, [state.newest.ranks[rank] for rank in lost])) is not None:
-        return f"protection is off ({why}): its death would end the job"
+        return f"protection is off ({why}), so killing it would end the job"
     shut = decision.signal.node if decision.rule.quarantine == "node" else ""
     room = sum(spare.node != shut for spare in state.reserves())
     room += sum(node != shut for node, _ in state.free_slots())
@@ -154,12 +154,12 @@ def _no_replica(state: JobState, decision: Decision) -> str:
         if shard is not None and not any(
             one == shard and twin not in lost for twin, one in state.shards.items()
         ):
-            return f"rank {rank} has no live replica to be rebuilt from"
+            return f"rank {rank} has no live replica to rebuild from"
     return ""
 
 
 def _lost(state: JobState, decision: Decision) -> list[int]:
-    """The ranks that a rebuild gives up: of those that it moves, the ones on the signal's own place."""
+    """Return the ranks that a rebuild kills, which are those on the signal's own slot or node."""
     where = _whereabouts(state, decision.signal)
     return [rank for rank in decision.ranks if rank in where.ranks]
 
@@ -178,12 +178,12 @@ def _carry_out(state: JobState, decision: Decision, now_s: float) -> None:
     for rank in lost:
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]
-        member_lost(state, worker, "hardware", f"is given up: {reason}", now_s, None, reason)
+        member_lost(state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason)
         if state.over is None:
             state.kill(worker.number, reason)
 
 
-# ---- places that are not used again --------------------------------------------------------------------
+# ---- quarantined slots ---------------------------------------------------------------------------
 
 
 def _slots(state: JobState, place: Place, out: str, slots: int) -> list[tuple[str, int]]:
@@ -200,16 +200,16 @@ def _bar(state: JobState, places: Iterable[tuple[str, int]]) -> None:
 
 
 def give_back(state: JobState, places: Iterable[tuple[str, int]]) -> None:
-    """What the policy keeps out of these may be used again."""
+    """Lift the policy's quarantine of these slots."""
     mine = [place for place in places if place in state.policy_barred]
     state.members.quarantined.difference_update(mine)
     state.policy_barred.difference_update(mine)
 
 
 def _end_spares(state: JobState, now_s: float) -> None:
-    """Spares on such a slot are of no use; others take their place where there is room."""
+    """Kill the spares on slots that the policy has quarantined, and schedule replacements."""
     for worker in state.members.useful():
         barred = (worker.node, worker.slot) in state.policy_barred
         if barred and worker.standing in (Standing.STARTING, Standing.PARKED):
-            state.kill(worker.number, f"slot {worker.slot} of {worker.node} is not used any more (policy)")
+            state.kill(worker.number, f"slot {worker.slot} of {worker.node} is quarantined by the policy")
             refill_later(state, now_s)

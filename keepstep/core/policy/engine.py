@@ -1,7 +1,6 @@
-"""Judges health signals by the policy: which rule decides, whether it has lasted, whether it may be paid for.
+"""Evaluate health signals against the policy's rules, durations, cooldowns and budgets.
 
-Pure: signal, whereabouts and time in, a decision with its reason out. It knows nothing of generations or spares;
-what a decision means for the job stands in `policy_acts`.
+The engine knows nothing about generations or spares. `policy.actions` applies its decisions to the job.
 """
 
 from __future__ import annotations
@@ -15,9 +14,10 @@ from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
 from keepstep.core.policy.rules import ANY, Act, Policy, Rule
 
 HOUR_S = 3600.0
-RETRY_S = 60.0  # after this what was refused is looked at again
-MOST_KEPT = 10_000  # streaks, cooldowns and verdicts each; the oldest are forgotten
-# A reading stands until the next one, for so long at most: ranks with long steps are compared every few minutes.
+RETRY_S = 60.0  # a rejected action is reconsidered after this time
+MOST_KEPT = 10_000  # limit for each of streaks, cooldowns and decisions; the oldest are dropped
+# A reading stays valid until the next one, up to this limit. Ranks with long steps report only every few
+# minutes.
 STANDS_S = 300.0
 SPENDING = (Act.MIGRATE, Act.DRAIN, Act.REBUILD)
 K = TypeVar("K")
@@ -27,7 +27,7 @@ Place = tuple[str, int | None]  # node and slot; None: the whole node
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Whereabouts:
-    """What is played at the place of a signal. `moving`: those of them that are on their way already."""
+    """The ranks at a signal's location, all ranks on its node, and the ranks that are already migrating."""
 
     ranks: tuple[int, ...] = ()
     node_ranks: tuple[int, ...] = ()
@@ -36,9 +36,12 @@ class Whereabouts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision:
-    """What follows from a signal. `refused`: why it is not done after all; `ranks`: those that it moves.
+    """The policy's response to a signal.
 
-    `uncured`: the rank that was as sick after its move.
+    Attributes:
+        ranks: The ranks that it migrates or rebuilds.
+        refused: Why the action was rejected, or empty.
+        uncured: A rank that showed the same signal again after being migrated.
     """
 
     rule: Rule
@@ -51,11 +54,11 @@ class Decision:
 
     @property
     def did(self) -> Act:
-        """What is done: a refused action is an alert."""
+        """The action actually taken. A rejected action becomes an alert."""
         return Act.ALERT if self.refused else self.action
 
     def body(self) -> dict[str, Any]:
-        """What the ledger keeps, as JSON takes it."""
+        """Return the JSON form for the ledger."""
         return {
             "rule": self.rule.name,
             "action": self.action.value,
@@ -72,10 +75,10 @@ class Decision:
 
 @dataclass(slots=True)
 class _Streak:
-    """Windows in a row in which a rule held at one place."""
+    """Consecutive windows in which a rule matched at one location."""
 
     began_s: float
-    kind: str  # "": of several kinds
+    kind: str  # empty if several kinds matched
     windows: int = 0
     count: int = 0
     last_s: float = 0.0
@@ -83,39 +86,41 @@ class _Streak:
 
 @dataclass(slots=True)
 class PolicyBook:
-    """What the policy remembers of one job."""
+    """The policy evaluator of one job, with its streaks, cooldowns and budgets."""
 
     policy: Policy
     streaks: dict[tuple[str, str, str, int | None, str], _Streak] = field(default_factory=dict)
-    quiet_until_s: dict[tuple[str, object], float] = field(default_factory=dict)  # rule, place or rank
-    spent: deque[tuple[float, int]] = field(default_factory=deque)  # when, which rank
-    moved: dict[tuple[str, int], tuple[float, Place]] = field(default_factory=dict)  # rule, rank: when, from
-    uncured: set[tuple[str, int]] = field(default_factory=set)
-    verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # the newest decision of each place
-    later: dict[tuple[object, ...], SignalSeen] = field(
+    quiet_until_s: dict[tuple[str, object], float] = field(default_factory=dict)  # by rule and place or rank
+    spent: deque[tuple[float, int]] = field(default_factory=deque)  # (time, rank)
+    moved: dict[tuple[str, int], tuple[float, Place]] = field(
         default_factory=dict
-    )  # seen before ranks can be moved
+    )  # last migration by rule, rank
+    uncured: set[tuple[str, int]] = field(default_factory=set)
+    verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
+    later: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)  # signals deferred during setup
     recalled: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
-    innocent: list[Place] = field(default_factory=list)  # places whose rank is as slow elsewhere
+    innocent: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
 
     def judge(self, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
-        """The decision that this signal brings about; None: none (yet, or not again). `settle` it, done or not."""
+        """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""
         self.recall(now_s)
         if signal.whose == OTHERS:
             return None
         rules = [rule for rule in self.policy.rules if rule.about(signal)]
         special = [rule for rule in rules if (rule.source, rule.kind) != (ANY, ANY)]
         held = [rule for rule in special if self._holds(rule, signal, now_s)]
-        if not any(rule.matches(signal) for rule in special):  # else it has its rule, which may yet wait
+        if not any(rule.matches(signal) for rule in special):  # else a specific rule applies, perhaps later
             held = [rule for rule in rules if rule not in special and self._holds(rule, signal, now_s)]
         return self._decide(held[0], signal, where, now_s) if held else None
 
     def _holds(self, rule: Rule, signal: SignalSeen, now_s: float) -> bool:
-        """Count the signal; whether the rule has now held for as long as it must. Two sources may tell of one thing."""
+        """Count the signal and return whether the rule has matched for long enough. Sources are counted
+        separately.
+        """
         key = (rule.name, signal.source, signal.node, signal.slot, signal.device)
         if not rule.matches(signal):
-            # Another event says nothing against this one, nor does a counter that stands still; a reading that is
-            # fine again does, when that reading was all there was.
+            # Another event or an unchanged counter does not end a streak. A reading that is back to normal
+            # does, if the streak consists only of readings of that kind.
             streak = self.streaks.get(key)
             if streak is not None and streak.kind == signal.kind and _stands(signal):
                 del self.streaks[key]
@@ -123,7 +128,7 @@ class PolicyBook:
         if rule.windows == 1 and rule.times == 1:
             return True
         streak = self.streaks.get(key)
-        # A source that reads less often than the windows change has not been silent in those between.
+        # A source that is polled less than once per window does not break the streak.
         stood = streak is not None and _stands(signal) and now_s < streak.last_s + STANDS_S
         if streak is None or (now_s >= streak.began_s + 2 * rule.window_s and not stood):
             streak = _Streak(began_s=now_s, kind=signal.kind)
@@ -142,24 +147,24 @@ class PolicyBook:
     def _decide(self, rule: Rule, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
         place: Place = (signal.node, signal.slot)
         if now_s < self.quiet_until_s.get((rule.name, place), now_s):
-            return None  # decided a short while ago
+            return None  # in cooldown
         why = f" ({rule.why})" if rule.why else ""
         reason = f"{rule.name}: {describe(signal)}{why}"
         action = rule.action
         if signal.whose == UNKNOWN and action not in (Act.ALERT, Act.IGNORE):
-            refused = "nobody can tell which slot that device belongs to"
+            refused = "the device cannot be mapped to a slot"
             return Decision(rule=rule, action=action, signal=signal, reason=reason, refused=refused)
         if action is Act.MIGRATE and signal.slot is None:
-            action = Act.DRAIN  # the whole node is meant: nothing new may start there either
+            action = Act.DRAIN  # the whole node is affected, so keep new workers off it too
         ranks: tuple[int, ...] = ()
         staying = tuple(rank for rank in where.node_ranks if rank not in where.moving)
         match action:
-            case Act.MIGRATE | Act.REBUILD if not where.ranks:  # no rank is played there: it shall stay so
+            case Act.MIGRATE | Act.REBUILD if not where.ranks:  # no rank runs there
                 action = Act.QUARANTINE if rule.quarantine != "none" else Act.ALERT
             case Act.MIGRATE:
                 ranks = tuple(rank for rank in where.ranks if rank not in where.moving)
                 if not ranks:
-                    return None  # it is on its way already
+                    return None  # already migrating
             case Act.REBUILD:
                 others = staying if rule.quarantine == "node" else ()
                 ranks = (*where.ranks, *(rank for rank in others if rank not in where.ranks))
@@ -170,7 +175,7 @@ class PolicyBook:
         failed = self._not_cured(rule, ranks, place, now_s)
         if failed is not None:
             refused = (
-                f"rank {failed} was moved for it and is no better: it follows the rank's data or its stage, "
+                f"migrating rank {failed} did not help, so the cause is its data or pipeline stage, "
                 "not a machine"
             )
         else:
@@ -186,33 +191,31 @@ class PolicyBook:
         )
 
     def settle(self, decision: Decision, now_s: float) -> None:
-        """What is done counts; what is refused does not, and is looked at again before long."""
+        """Start the cooldown and charge the budget. A rejected action is free and is reconsidered soon."""
         rule, place = decision.rule, (decision.signal.node, decision.signal.slot)
         self.quiet(rule, place, now_s, decision.refused if decision.uncured is None else "")
         if not decision.refused:
             self.spend(rule, decision.ranks, place, now_s)
 
     def _refusal(self, rule: Rule, action: Act, ranks: tuple[int, ...], now_s: float) -> str:
-        """Why it may not be done; "" when it may."""
+        """Return which cooldown or budget forbids the action, or ""."""
         if action not in SPENDING:
             return ""
         resting = [r for r in ranks if now_s < self.quiet_until_s.get((rule.name, r), now_s)]
         if resting and action is not Act.REBUILD:
-            return f"rank {resting[0]} was moved for it less than {rule.cooldown_s:.0f} s ago"
+            return f"rank {resting[0]} was migrated by this rule less than {rule.cooldown_s:.0f} s ago"
         self.spent = deque((at_s, rank) for at_s, rank in self.spent if at_s > now_s - HOUR_S)
         most = self.policy.moves_per_rank_per_hour
         often = [r for r in ranks if sum(rank == r for _, rank in self.spent) >= most]
         if often:
-            return f"rank {often[0]} has been moved {most} times within an hour, as often as it may be"
+            return f"rank {often[0]} has reached its limit of {most} migrations per hour"
         budget = self.policy.spares_per_hour
         if len(self.spent) + len(ranks) > budget:
-            return (
-                f"{len(self.spent)} of {budget} spares of this hour are spent, {len(ranks)} more are needed"
-            )
+            return f"{len(self.spent)} of {budget} spares per hour are used, and {len(ranks)} more are needed"
         return ""
 
     def _not_cured(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> int | None:
-        """A rank that is as sick at its new place: what ails it moves with it."""
+        """Return a rank that shows the same signal after being migrated, if any."""
         for rank in ranks:
             if (rule.name, rank) in self.uncured:
                 return rank
@@ -224,19 +227,19 @@ class PolicyBook:
         return None
 
     def quiet(self, rule: Rule, place: Place, now_s: float, refused: str) -> None:
-        """The rule has spoken: it says nothing more about that place for a while."""
+        """Start the rule's cooldown for a place."""
         rest_s = min(rule.cooldown_s, RETRY_S) if refused else rule.cooldown_s
         remember(self.quiet_until_s, (rule.name, place), now_s + rest_s)
 
     def spend(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> None:
-        """These ranks are moved for a rule."""
+        """Charge the budgets for ranks that a rule moves."""
         for rank in ranks:
             self.spent.append((now_s, rank))
             self.moved[(rule.name, rank)] = (now_s, place)
             remember(self.quiet_until_s, (rule.name, rank), now_s + rule.cooldown_s)
 
     def recall(self, now_s: float) -> None:
-        """Take up what an earlier controller decided. A clock that has begun anew makes it as new as can be."""
+        """Apply an earlier controller's decisions. Future timestamps, from a reset clock, count as now."""
         rules = {rule.name: rule for rule in self.policy.rules}
         for body in self.recalled:
             rule = rules.get(str(body["rule"]))
@@ -253,7 +256,7 @@ class PolicyBook:
 
 
 def remember(book: dict[K, V], key: K, value: V) -> None:
-    """Keep the newest; a book has a bound."""
+    """Insert an entry, and drop the oldest one if there are more than MOST_KEPT."""
     book.pop(key, None)
     book[key] = value
     if len(book) > MOST_KEPT:
@@ -261,12 +264,12 @@ def remember(book: dict[K, V], key: K, value: V) -> None:
 
 
 def _stands(signal: SignalSeen) -> bool:
-    """Whether it says how things are, and not that something happened."""
+    """Return whether the signal is a gauge reading, as opposed to an event or a counter."""
     return signal.value is not None and not signal.counter
 
 
 def describe(signal: SignalSeen) -> str:
-    """A signal in words: "xid 79 on gpu3 of node1, seen by kernel"."""
+    """Describe a signal, for example "xid 79 on gpu3 of node1, seen by kernel"."""
     what = signal.kind if signal.code is None else f"{signal.kind} {signal.code}"
     if signal.value is not None:
         what += f" {signal.value:g}" + ("" if signal.limit is None else f" (limit {signal.limit:g})")
@@ -277,7 +280,7 @@ def describe(signal: SignalSeen) -> str:
 
 
 def signal_body(signal: SignalSeen) -> dict[str, Any]:
-    """A signal as JSON takes it, without what is not there."""
+    """Return the JSON form of a signal, omitting empty fields."""
     names = (
         "node",
         "source",

@@ -1,4 +1,4 @@
-"""What a policy makes of one reading, in words, without counting it; and what it has decided, in words."""
+"""Describe what a policy would do about a signal, and what it has decided, without changing its state."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from keepstep.core.policy.rules import ANY, Act, Policy, Rule
 
 
 def outlook(policy: Policy, signal: SignalSeen) -> str:
-    """What it would do about the signal: "ignore (xid-application); 5 times in 3600 s: alert (...)"."""
+    """Describe the response to a signal: "ignore (xid-application); 5 times in 3600 s: alert (...)"."""
     if signal.whose == OTHERS:
-        return "not this job's"
+        return "not used by this job"
     at_once, lasting = "", []
     for rule in _matching(policy, signal):
         action = Act.DRAIN if rule.action is Act.MIGRATE and signal.slot is None else rule.action
@@ -27,7 +27,7 @@ def outlook(policy: Policy, signal: SignalSeen) -> str:
 
 
 def judged_above(policy: Policy) -> dict[str, float]:
-    """Kind -> the least value of a reading that a rule speaks of whatever its severity."""
+    """Map each kind to the lowest threshold above which a rule matches regardless of severity."""
     found: dict[str, float] = {}
     for rule in policy.rules:
         if rule.above is not None and rule.severity == "info" and rule.kind != ANY:
@@ -36,11 +36,11 @@ def judged_above(policy: Policy) -> dict[str, float]:
 
 
 def decided(body: Mapping[str, Any]) -> str:
-    """The newest decision about a place, from its entry of the ledger."""
+    """Describe a decision from its ledger entry."""
     ranks = body["ranks"]
     whom = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
     if body["refused"]:
-        return f"no {body['action']}{whom}: {body['refused']}"
+        return f"cannot {body['action']}{whom}: {body['refused']}"
     return f"{'would ' if body['dry_run'] else ''}{body['action']}{whom} ({body['rule']})"
 
 

@@ -1,6 +1,7 @@
-"""Where nothing else is left, slots that the policy keeps out are used after all: a sick machine is better than none.
+"""Reuse slots that the policy has quarantined when no others are left: a degraded machine is better than
+none.
 
-Those that a check of the slot's own, or people, keep out stay out.
+Slots that failed their self-tests, and nodes that a user drained, are never reused.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from keepstep.core.state.job_state import JobState
 
 
 def use_barred_slots(state: JobState, missing: int, whom: str) -> None:
-    """Give back as many slots as `missing` workers need beyond those that are free, or about to be."""
+    """Lift enough quarantines to start `missing` workers, counting slots that are free or about to be."""
     if not state.policy_barred:
         return
     avoided = state.moves.draining.keys() | state.suspected
@@ -35,10 +36,10 @@ def use_barred_slots(state: JobState, missing: int, whom: str) -> None:
         state.persist("note", {"about": "last_resort", "slots": [list(place) for place in single]})
         where = ", ".join(f"slot {slot} of {node}" for node, slot in single)
         state.say(
-            f"{where}: used again although the policy keeps it out, for nothing else is left {whom}",
+            f"reusing {where} despite the policy's quarantine: no other slot is available {whom}",
             "warning",
         )
-    # A node that the policy has drained comes back as a whole.
+    # A node that the policy drained is restored as a whole.
     needed -= len(single)
     for node in sorted({node for node, _ in barred} & state.moves.by_policy):
         if needed <= 0:
@@ -47,6 +48,6 @@ def use_barred_slots(state: JobState, missing: int, whom: str) -> None:
         forget_drain(state, node)
         state.persist("note", {"about": "undrain", "node": node})
         state.say(
-            f"node {node}: used again although the policy drained it, for nothing else is left {whom}",
+            f"reusing node {node} although the policy drained it: no other slot is available {whom}",
             "warning",
         )

@@ -1,7 +1,4 @@
-"""What people and their scripts report of a node's health: the checks that make a signal of a JSON object.
-
-Pure. Where the object came from (a file dropped on the node, a request to the controller) is not known here.
-"""
+"""Validate health reports from users and their scripts, which arrive as files on a node or as API requests."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ _FIELDS = ("node", "gpu", "kind", "severity", "detail", "value", "limit", "code"
 
 
 def reported(body: Any, *, node: str) -> SignalSeen:
-    """The signal that `body` describes, of `node` unless it names another; GPU n as slot n. Raises ValueError, one line."""
+    """Parse a JSON report about `node`, mapping GPU n to slot n. Raises ValueError with a one-line message."""
     if not isinstance(body, Mapping):
         raise ValueError("expected a JSON object")
     unknown = sorted(str(name) for name in body.keys() - set(_FIELDS))
@@ -26,7 +23,7 @@ def reported(body: Any, *, node: str) -> SignalSeen:
         raise ValueError(f"unknown field {unknown[0][:MAX_NAME]!r}")
     named = body.get("node", node)
     if named != node:
-        raise ValueError(f"it speaks of {str(named)[:MAX_NAME]!r}, this is {node}")
+        raise ValueError(f"the report is for node {str(named)[:MAX_NAME]!r}, but this node is {node}")
     kind = _line(body.get("kind"), "kind", MAX_NAME)
     severity = body.get("severity", "warn")
     if severity not in SEVERITIES:
@@ -49,7 +46,7 @@ def reported(body: Any, *, node: str) -> SignalSeen:
 
 
 def posted(signal: SignalSeen) -> dict[str, Any]:
-    """A signal as whoever posts one writes it."""
+    """Return the JSON body for posting a signal to the controller."""
     fields = {name: getattr(signal, name) for name in (*TEXTS, *WHOLE, *NUMBERS)}
     return {name: value for name, value in fields.items() if value not in (None, "")}
 

@@ -1,7 +1,7 @@
-"""What a policy would have done about recorded signals, in a job of which only the signals are known.
+"""Replay recorded signals against a policy, without a job.
 
-Each place of which a signal speaks is taken to play one rank, in the order in which they appear, unless the
-record names the rank. A rank that is moved goes to a new place of its own, at once.
+Each slot is assumed to run one rank, numbered in order of appearance unless the recording names the rank. A
+migrated rank moves immediately to a new node of its own.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from keepstep.core.policy.rules import Policy
 def replay(
     policy: Policy, signals: Iterable[tuple[float, SignalSeen, int | None]]
 ) -> Iterator[tuple[float, Decision]]:
-    """`signals`: when (in seconds), what, and which rank was played there (None: not recorded)."""
+    """Yield (time, decision) pairs. `signals` holds (time in seconds, signal, rank or None if not recorded)."""
     book = PolicyBook(policy)
     places: dict[int, tuple[str, int]] = {}  # rank -> node, slot
     seen: set[tuple[str, int]] = set()

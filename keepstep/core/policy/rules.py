@@ -1,4 +1,4 @@
-"""What a policy over health signals says: rules, budgets, and the defaults. Values only; `policy` judges by them."""
+"""Health policy rules, budgets and defaults. `policy.engine` evaluates them."""
 
 from __future__ import annotations
 
@@ -12,26 +12,35 @@ KEEP_OUT = ("none", "slot", "node")
 
 
 class Act(enum.StrEnum):
-    """What a rule wants done."""
+    """The action that a rule requests."""
 
-    MIGRATE = "migrate"  # the slot's rank goes to another worker, live
-    DRAIN = "drain"  # all ranks of the node do, and nothing new starts there
-    REBUILD = "rebuild"  # the rank counts as lost, and is rebuilt elsewhere from a replica
-    QUARANTINE = "quarantine"  # nothing new starts there; who plays there goes on
-    ALERT = "alert"  # it is said and written down
-    IGNORE = "ignore"  # it is written down
+    MIGRATE = "migrate"  # live-migrate the slot's rank
+    DRAIN = "drain"  # migrate all ranks of the node and start nothing new there
+    REBUILD = "rebuild"  # treat the rank as lost and rebuild it from a replica
+    QUARANTINE = "quarantine"  # start nothing new there; running ranks continue
+    ALERT = "alert"  # log and record the signal
+    IGNORE = "ignore"  # only record the signal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """One rule; the first that matches and has held long enough decides. Raises ValueError when it makes no sense.
+    """One policy rule. The first rule that has matched for long enough decides.
 
-    Which signals: `source` and `kind` ("*": any), any of `codes`, `severity` or worse, a value above `above`
-    or (`over_limit`) at or above the limit that the signal itself brings, `detail` in its text. How long or how
-    often: at least `times` of them in each of `windows` windows of `window_s` in a row; a reading of the same kind
-    that does not match begins the count anew. `quarantine`: what is not used again ("slot", "node", "none").
-    `cooldown_s`: how long the rule then leaves that place and that rank alone. `cure_s`: a rank for which the
-    signal comes back from its new place within this time was not cured by its move, and is not moved for it again.
+    Raises ValueError for an invalid field.
+
+    Attributes:
+        source: The source to match, or "*" for any. `kind` works the same way.
+        codes: Match any of these codes.
+        severity: Match this severity or worse.
+        above: Match values above this threshold.
+        over_limit: Match values at or above the signal's own limit.
+        detail: Match signals whose detail contains this text.
+        times: Matches required in each of `windows` consecutive windows of `window_s` seconds. A non-matching
+            reading of the same kind resets the count.
+        quarantine: What to exclude from further use: "slot", "node" or "none".
+        cooldown_s: How long the rule then ignores that place and rank.
+        cure_s: If the signal recurs at a rank's new place within this time, the rule does not migrate it
+            again.
     """
 
     name: str
@@ -66,7 +75,7 @@ class Rule:
             raise ValueError("window_s must be above 0 when there are several windows or times")
 
     def about(self, signal: SignalSeen) -> bool:
-        """Whether it speaks of this kind of signal at all, whatever its value."""
+        """Return whether the rule covers this type of signal, regardless of its value."""
         return (
             self.source in (ANY, signal.source)
             and self.kind in (ANY, signal.kind)
@@ -74,7 +83,7 @@ class Rule:
         )
 
     def matches(self, signal: SignalSeen) -> bool:
-        """Whether this signal counts towards it."""
+        """Return whether this signal counts toward the rule."""
         value, limit = signal.value, signal.limit
         return (
             self.about(signal)
@@ -87,10 +96,12 @@ class Rule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """All rules in their order, and what they may spend together. Raises ValueError when it makes no sense.
+    """An ordered list of rules and their shared budgets. Raises ValueError for an invalid field.
 
-    `spares_per_hour`: ranks that may be moved or rebuilt within any hour, of the whole job;
-    `moves_per_rank_per_hour`: of one rank. `dry_run`: everything is judged and written down, nothing is done.
+    Attributes:
+        dry_run: Record decisions without executing them.
+        spares_per_hour: Ranks that may be migrated or rebuilt in any hour, across the job.
+        moves_per_rank_per_hour: The same limit for each rank.
     """
 
     rules: tuple[Rule, ...] = field(default_factory=lambda: DEFAULT_RULES)
@@ -104,7 +115,7 @@ class Policy:
                 raise ValueError(f"{name} must be 0 or more, not {getattr(self, name)}")
         names = [rule.name for rule in self.rules]
         if twice := sorted({name for name in names if names.count(name) > 1}):
-            raise ValueError(f"two rules are called {twice[0]!r}")
+            raise ValueError(f"two rules are named {twice[0]!r}")
 
 
 def _xid(name: str, codes: tuple[int, ...], action: Act, quarantine: str, why: str, detail: str = "") -> Rule:
@@ -114,7 +125,7 @@ def _xid(name: str, codes: tuple[int, ...], action: Act, quarantine: str, why: s
 
 
 def _lasting(name: str, source: str, kind: str, why: str, **more: float | bool | str) -> Rule:
-    """A soft signal: the rank is moved once it has lasted two windows."""
+    """Return a rule that migrates a rank once a soft signal has lasted two windows."""
     return Rule(
         name=name,
         source=source,
@@ -129,24 +140,33 @@ def _lasting(name: str, source: str, kind: str, why: str, **more: float | bool |
 
 DEFAULT_RULES: tuple[Rule, ...] = (
     # Hard signals act at once.
-    _xid("xid-lost", (79,), Act.REBUILD, "node", "the GPU has fallen off the bus: nothing on it can be read"),
-    _xid("xid-recovered", (154,), Act.IGNORE, "none", "the driver asks for no recovery any more", "to 0x0"),
-    _xid("xid-drain", (154,), Act.MIGRATE, "slot", "the driver asks for the GPU to be drained", "drain"),
-    _xid("xid-recovery", (154,), Act.REBUILD, "slot", "the driver itself asks for a reset or a reboot"),
+    _xid(
+        "xid-lost", (79,), Act.REBUILD, "node", "the GPU has fallen off the bus and its memory is unreadable"
+    ),
+    _xid(
+        "xid-recovered",
+        (154,),
+        Act.IGNORE,
+        "none",
+        "the driver no longer requests a recovery action",
+        "to 0x0",
+    ),
+    _xid("xid-drain", (154,), Act.MIGRATE, "slot", "the driver requests that the GPU be drained", "drain"),
+    _xid("xid-recovery", (154,), Act.REBUILD, "slot", "the driver requests a reset or a reboot"),
     _xid(
         "xid-suspect",
         (48, 64, 94, 95, 109, 119, 120, 140, 143, 158),
         Act.REBUILD,
         "slot",
-        "what the GPU holds is suspect or lost: a replica's bytes are taken instead",
+        "GPU memory may be corrupted or lost, so the state is restored from a replica",
     ),
-    _xid("xid-warning", (63, 92), Act.MIGRATE, "slot", "an early warning: its memory can still be read"),
+    _xid("xid-warning", (63, 92), Act.MIGRATE, "slot", "an early warning; GPU memory is still readable"),
     _xid(
         "xid-nvlink",
         (74, *range(144, 151)),
         Act.MIGRATE,
         "slot",
-        "NVLink fails: the rank leaves while it can be read",
+        "an NVLink error; the rank migrates while its state is still readable",
     ),
     Rule(
         name="xid-application-again",
@@ -156,23 +176,23 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         window_s=3600.0,
         action=Act.ALERT,
         cooldown_s=3600.0,
-        why="five times in an hour: look for an earlier Xid, and at the script",
+        why="five times in an hour: check for an earlier Xid and for a bug in the script",
     ),
-    _xid("xid-application", (13, 31, 43, 45), Act.IGNORE, "none", "the script's own fault, mostly"),
+    _xid("xid-application", (13, 31, 43, 45), Act.IGNORE, "none", "usually caused by the script"),
     Rule(
         name="row-remap-failed",
         kind="row_remap_failed",
         above=0.0,
         action=Act.MIGRATE,
         quarantine="slot",
-        why="no spare rows are left: the next bad row is an error",
+        why="no spare memory rows are left to remap a bad row",
     ),
     Rule(
         name="device-vanished",
         kind="vanished",
         action=Act.REBUILD,
         quarantine="node",
-        why="the driver does not list the device any more",
+        why="the driver no longer lists the device",
     ),
     Rule(
         name="slurm-node",
@@ -180,7 +200,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         severity="warn",
         action=Act.DRAIN,
         quarantine="node",
-        why="the scheduler takes the node away",
+        why="the scheduler is taking the node out of service",
     ),
     Rule(
         name="kubernetes-node",
@@ -189,7 +209,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         severity="warn",
         action=Act.DRAIN,
         quarantine="node",
-        why="the cluster takes the node away",
+        why="the cluster is taking the node out of service",
     ),
     Rule(
         name="report-critical",
@@ -197,21 +217,21 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         severity="critical",
         action=Act.MIGRATE,
         quarantine="slot",
-        why="a check of the site's own says so",
+        why="a site health check reported a critical problem",
     ),
-    # Soft signals must last.
-    _lasting("row-remap-pending", ANY, "row_remap_pending", "the GPU wants a reset", above=0.0),
-    _lasting("temperature", ANY, "temperature", "hotter than the device's own limit allows", over_limit=True),
-    _lasting("sram-errors", ANY, "ecc_sram_threshold", "too many errors in SRAM", above=0.0),
-    _lasting("clocks-heat", ANY, "clocks_thermal", "its clocks are held down by heat", above=0.0),
+    # Soft signals must persist.
+    _lasting("row-remap-pending", ANY, "row_remap_pending", "the GPU needs a reset", above=0.0),
     _lasting(
-        "link-flaps", "infiniband", ANY, "the link fails again and again", severity="warn", window_s=30.0
+        "temperature", ANY, "temperature", "the temperature has reached the device's limit", over_limit=True
     ),
+    _lasting("sram-errors", ANY, "ecc_sram_threshold", "too many errors in SRAM", above=0.0),
+    _lasting("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
+    _lasting("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
     _lasting(
         "slow-rank",
         "straggler",
         "slow_rank",
-        "slower than the others, without the time in which it waits for them",
+        "slower than the other ranks, excluding time spent waiting",
         severity="warn",
         above=1.10,
         cure_s=3600.0,
@@ -224,8 +244,8 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         windows=2,
         action=Act.ALERT,
         cooldown_s=3600.0,
-        why="slower than the others, by too little to pay for a move",
+        why="slower than the other ranks, but not by enough to justify a migration",
     ),
-    # Whatever no other rule speaks of.
-    Rule(name="others", severity="warn", action=Act.ALERT, why="no rule says what to do about it"),
+    # The fallback for signals that no other rule matches.
+    Rule(name="others", severity="warn", action=Act.ALERT, why="no specific rule matches this signal"),
 )

@@ -1,6 +1,6 @@
-"""Whose records lie nowhere but on their own node: said once per stretch, shown while it lasts.
+"""Track ranks whose per-rank state has no backup on another node.
 
-Nothing is decided from it: training goes on. It does not know how records travel.
+An outage is logged once and shown in the status while it lasts. Training continues.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from keepstep.core.state.job_state import JobState
 
 
 def keeper_missed(state: JobState, event: BackupMissed) -> None:
-    """A rank went on without the word of another node that its record lies there."""
+    """Record that a rank committed a step without an acknowledgement from its backup node."""
     if not state.is_member(event.worker) or event.worker in state.unkept:
         return
     begins = not unkept_ranks(state)
     state.unkept[event.worker] = event.reason
     if begins:
         state.say(
-            f"the record of {state.name(event.worker)} is not held elsewhere ({event.reason}): training goes on; "
-            "a rank whose node is lost now is not continued bit for bit",
+            f"the per-rank state of {state.name(event.worker)} has no backup ({event.reason}): "
+            "training continues, but recovery from losing its node would not be bit-exact",
             "warning",
         )
 
 
 def keeper_regained(state: JobState, event: BackupRegained) -> None:
-    """Its records are acknowledged again."""
+    """Record that a worker's backups are acknowledged again."""
     if state.unkept.pop(event.worker, None) is not None and not unkept_ranks(state):
-        state.say("the records of all ranks are held elsewhere again")
+        state.say("the per-rank state of all ranks is backed up again")
 
 
 def unkept_ranks(state: JobState) -> list[int]:
-    """The ranks whose newest records no other node has acknowledged."""
+    """Return the ranks whose newest state records no backup node has acknowledged."""
     newest = state.newest
     if newest is None or not state.unkept:
         return []

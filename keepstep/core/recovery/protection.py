@@ -1,8 +1,9 @@
-"""Whether a failure would be repaired: self-checks that fail switch protection off, never training.
+"""Decide whether a failure would be recovered. A failed self-check disables protection but never stops
+training.
 
-A rank whose record cannot be kept would not be continued bit for bit, so its death ends the job as it would
-without Keepstep; the other ranks stay protected. Twins that hold different bytes leave nobody to copy from:
-then the whole job is unprotected. Nothing here stops a step.
+A rank whose state record cannot be saved could not be recovered bit-exactly, so its death ends the job as it
+would without Keepstep. The other ranks stay protected. If replicas differ, no copy can be trusted and the
+whole job is unprotected.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPas
 from keepstep.core.replicas.rules import fingerprint_seen
 from keepstep.core.state.job_state import JobState
 
-TORCH = "torch"  # the check of a worker whose PyTorch lacks a piece
+TORCH = "torch"  # fails if the worker's PyTorch lacks a required feature
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat
@@ -24,7 +25,7 @@ _CONSEQUENCES = {LOOP: "a failure would restart the script", SCRIPT: "a failure 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Protection:
-    """`ranks`: those whose death would end the job; none named while `on` is False: all of them."""
+    """The protection status. If `on` is False, `ranks` lists the unprotected ranks, and empty means all."""
 
     on: bool
     reason: str = ""
@@ -32,9 +33,9 @@ class Protection:
 
 
 def protection(state: JobState) -> Protection:
-    """What `status` says of the newest generation."""
+    """Return the protection status of the newest generation."""
     if state.config.observe:
-        return Protection(on=False, reason="mode observe: failures are watched, nothing is done")
+        return Protection(on=False, reason="observe mode: failures are recorded but not recovered")
     if state.members.launch.ranks and not state.members.launch.init_called and not state.generations:
         return Protection(on=False, reason="the script has not called keepstep.init()")
     if state.twins_differ:
@@ -56,7 +57,7 @@ def protection(state: JobState) -> Protection:
 
 
 def failed_check(state: JobState, check: str) -> str | None:
-    """Why `check` fails on some member of the newest generation, or None."""
+    """Return why `check` fails on some member of the newest generation, or None."""
     for worker, failing in state.self_checks.items():
         if check in failing and state.is_member(worker):
             return failing[check]
@@ -72,7 +73,7 @@ def count_lost_steps(state: JobState) -> None:
 
 
 def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
-    """Why the death of these members cannot be repaired; None when it can."""
+    """Return why the death of these members cannot be recovered, or None if it can."""
     found = protection(state)
     if found.on or (found.ranks and not any(state.self_checks.get(number) for number in gone)):
         return None
@@ -80,23 +81,23 @@ def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
 
 
 def never_protected(state: JobState, gone: Sequence[int]) -> str | None:
-    """Why these members could not be protected from their start: their PyTorch lacks what it takes."""
+    """Return why these members were never protected (their PyTorch lacks a required feature), or None."""
     return next((why for n in gone if (why := state.self_checks.get(n, {}).get(TORCH))), None)
 
 
 def end_unprotected(state: JobState, why: str, now_s: float) -> None:
-    """As without Keepstep: the death of a worker ends the job with its exit code."""
-    death = state.incident.reason if state.incident is not None else "a member is gone"
+    """End the job with the dead worker's exit code, as would happen without Keepstep."""
+    death = state.incident.reason if state.incident is not None else "a worker was lost"
     count_lost_steps(state)
     state.close_incident(now_s, "unprotected")
     state.end(state.last_exit_code or 1, f"{death}; protection is off ({why})", now_s)
 
 
 def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
-    """Told once, until it holds again."""
+    """Record a failed self-check. It is logged once until it passes again."""
     failing = state.self_checks.setdefault(event.worker, {})
     known = event.check in failing
-    if event.check == TORCH:  # one installation serves all of them: said once
+    if event.check == TORCH:  # all workers share one installation, so log it once
         known = any(TORCH in others for others in state.self_checks.values())
     announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
     failing[event.check] = event.reason
@@ -105,14 +106,14 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     _note(state, event.worker, event.check, event.reason)
     if not announced:
         name = state.name(event.worker)
-        consequence = _CONSEQUENCES.get(event.check, "its death would end the job")
+        consequence = _CONSEQUENCES.get(event.check, "its failure would end the job")
         state.say(
-            f"protection off: {name}: {event.reason.rstrip('.')}. Training goes on; {consequence}", "error"
+            f"protection off: {name}: {event.reason.rstrip('.')}. Training continues; {consequence}", "error"
         )
 
 
 def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
-    """A check that had failed holds again."""
+    """Record that a previously failed self-check passes again."""
     failing = state.self_checks.get(event.worker, {})
     if failing.pop(event.check, None) is None:
         return
@@ -121,12 +122,12 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
         return  # logged once, when the last rank has entered the loop
     still = protection(state)
     outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
-    what = "run.steps() has started" if event.check == LOOP else f"its {event.check} is kept again"
+    what = "run.steps() has started" if event.check == LOOP else f"its {event.check} check passes again"
     state.say(f"{state.name(event.worker)}: {what}; {outcome}")
 
 
 def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
-    """Twins must hold the same bytes. Which of two that differ is right nobody knows: no copy can be trusted."""
+    """Compare a rank's digest with its replicas'. A mismatch disables protection: either copy may be wrong."""
     if not state.is_member(event.worker):
         return
     fingerprint_seen(state, event)
@@ -145,9 +146,7 @@ def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
     state.say(text, "error")
     state.persist("note", body)
     if not state.twins_differ and not state.config.observe:
-        state.say(
-            "protection off: a replacement would copy bytes that may be wrong. Training goes on", "error"
-        )
+        state.say("protection off: a replacement could copy corrupted state. Training continues", "error")
     state.twins_differ = state.twins_differ or text
 
 

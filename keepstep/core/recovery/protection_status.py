@@ -28,7 +28,7 @@ def _is_protected(state: JobState) -> bool:
 
 
 def _every_shard_has_replica(state: JobState) -> bool:
-    """True until all ranks have described their state. Computed once: this runs after every event."""
+    """Return True until all ranks have described their state. Cached, because this runs after every event."""
     telling = state.telling
     if len(state.shards) < state.config.world_size:
         telling.replicated = None

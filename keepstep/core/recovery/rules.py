@@ -1,7 +1,7 @@
-"""The controller's rules: from what is known and the time, what is done now.
+"""The controller's top-level decisions, based on `JobState` and the current time.
 
-`pursue` runs after every event. It reads top-down: the end of the job first, then the start of a
-world, then vacant ranks, then complaints, then spares. All its facts stand in `JobState`.
+`pursue` runs after every event. In order of priority it handles shutdown, startup, vacant ranks, failure
+reports and spares.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NODES_NAMED = 3
 
 
 def pursue(state: JobState, now_s: float) -> None:
-    """Do whatever is due. Idempotent: with the same facts at the same time it adds nothing."""
+    """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
     if state.over is not None:
         return
     _pursue(state, now_s)
@@ -74,7 +74,7 @@ def _pursue(state: JobState, now_s: float) -> None:
 
 
 def next_deadline_s(state: JobState, now_s: float) -> float | None:
-    """When `pursue` has something to do though nothing happens; None: only an event can help."""
+    """Return when `pursue` must run if no event arrives first, or None if there is no deadline."""
     marks: list[float | None]
     if state.over is not None:
         return None
@@ -105,7 +105,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
 
 
 def _calm_marks(state: JobState) -> list[float | None]:
-    """When spares are due: to be made good, or to prove themselves."""
+    """Return the deadlines for replenishing and testing spares."""
     return [state.refill_at_s if state.incident is None else None, *check_marks(state)]
 
 
@@ -124,14 +124,14 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         end_unprotected(state, why, now_s)
         return
     if not state.setup_over:
-        reason = state.incident.reason if state.incident else "a member is gone"
+        reason = state.incident.reason if state.incident else "a worker was lost"
         _restart_setup(state, reason, now_s)
         return
     if why := unprotected(state, gone):
         end_unprotected(state, why, now_s)
         return
     if len(gone) == len(state.places) and not state.moves.targets():
-        # Nobody is left who could tell a newcomer anything: not the state, not even what was said in setup.
+        # No worker is left to give a replacement the state or the results of the setup collectives.
         assert state.incident is not None
         state.incident.steps_lost = max(state.incident.steps_lost, state.published)
         _start_again(state, "rollback", f"{state.incident.reason}: no live copy is left", now_s)
@@ -154,7 +154,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     generation = succeeding_generation(newest, gone, chosen, store, tuple(state.moves.retired))
     state.append(generation, _explain(state, newest, generation), now_s)
     for number in comrades:
-        state.kill(number, f"all ranks of {state.members.workers[number].node} have moved together")
+        state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
 
 
 def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
@@ -168,7 +168,7 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
 
 
 def _start_again(state: JobState, resolution: str, reason: str, now_s: float) -> None:
-    """From the script's first line, unless that was tried too often."""
+    """Restart all ranks, unless the restart budget is exhausted."""
     restart_world(state, resolution, reason, now_s)
     if state.over is None:
         gather_world(state, now_s)
@@ -182,24 +182,24 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
         living = state.members.workers[old].useful
         default = f"rank {rank}: worker {old} {'moves with its node' if living else 'is gone'}"
         parts.append(f"{why.get(rank, default)}; worker {new} takes over")
-    return "; ".join(parts) or "a donor is gone, the map stays"
+    return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
 
 
 def _wait_for_those_who_left(state: JobState, left: Sequence[int], gone: Sequence[int], now_s: float) -> None:
-    """A worker that ended with status 0 is not replaced: the script itself stopped there."""
+    """Handle workers that exited with status 0. The script chose to stop, so they are not replaced."""
     names = ", ".join(state.name(number) for number in left)
     others_failed = state.complaint is not None and now_s >= state.complaint.until_s
     if others_failed or len(gone) > len(left):
         first = min(left, key=lambda number: state.members.workers[number].step)
         reason = (
             f"rank {state.rank_of(first)} left the loop at step {state.members.workers[first].step}, "
-            f"but other ranks continued ({names} ended by itself with status 0 before the end)"
+            f"but other ranks continued ({names} exited early with status 0)"
         )
         state.end(1, reason, now_s)
 
 
 def _want_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: float) -> None:
-    """No spare is parked: start one where a slot is free, else wait and say for what."""
+    """Obtain workers when there are too few idle spares: evict backfill jobs, use free slots, or wait."""
     ranks = ("rank " if len(vacant) == 1 else "ranks ") + ", ".join(map(str, vacant))
     leaving = reclaim(state, missing, f"its spare is needed for {ranks}", now_s)
     missing -= len(leaving)
@@ -210,7 +210,7 @@ def _want_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: f
     use_barred_slots(state, wanted, f"for {ranks}")
     restarts, most = state.restarts, state.config.max_restarts
     renew_budget(state, now_s)
-    free = sorted(state.free_slots(), key=state.fill.borrowed.__contains__)  # nobody is evicted in vain
+    free = sorted(state.free_slots(), key=state.fill.borrowed.__contains__)  # avoid evictions
     for node, slot in free[: max(0, wanted)]:
         if not may_start_worker(state):
             break
@@ -223,25 +223,26 @@ def _want_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: f
     if len(starting) >= missing:
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
     elif not may_start_worker(state):
-        what = f"a spare for {ranks}: no slot's worker may be started again (max restarts {most})"
+        what = f"a spare for {ranks}: the restart limit is reached (max restarts {most})"
     elif state.start_failures >= state.config.start_failure_limit:
         what = f"a spare for {ranks}: the last {state.start_failures} workers died while starting"
     elif machine := borrow(state, f"there is neither a spare nor a free slot for {ranks}", now_s):
         what = f"{machine}, for {ranks}"
     else:
-        what = f"a free slot for {ranks} (bring a node: keepstep agent --join)"
+        what = f"a free slot for {ranks} (add a node with keepstep agent --join)"
     wait_for(state, what, now_s, gives_up=True)
 
 
-# ---- complaints and spares ----------------------------------------------------------------------
+# ---- failure reports and spares ------------------------------------------------------------------
 
 
 def _answer_complaint(state: JobState, now_s: float) -> None:
-    """Something failed and no death is known: the same map, newly connected."""
+    """Handle a failure report that no death explains by reconnecting the same workers."""
     complaint, newest = state.complaint, state.newest
     assert complaint is not None and newest is not None
     reason = (
-        f"{state.name(complaint.worker)} reports: {complaint.reason}; no death is known{_who_is_away(state)}"
+        f"{state.name(complaint.worker)} reports: {complaint.reason}; no worker is known to have "
+        f"died{_who_is_away(state)}"
     )
     state.open_incident("complaint", reason, now_s, complaint.failed_s, None)
     state.same_map_streak += 1
@@ -250,31 +251,35 @@ def _answer_complaint(state: JobState, now_s: float) -> None:
     elif why := failed_check(state, SCRIPT):
         end_unprotected(state, why, now_s)
     elif state.same_map_streak > state.config.same_map_limit:
-        state.end(1, f"{reason}; {state.same_map_streak - 1} generations in a row came to nothing", now_s)
+        state.end(
+            1,
+            f"{reason}; {state.same_map_streak - 1} consecutive generations failed to resume training",
+            now_s,
+        )
     else:
         store = store_node(state, frozenset(newest.members).__contains__)
         generation = succeeding_generation(newest, (), (), store, tuple(state.moves.retired))
-        state.append(generation, f"{reason}; same map, connected anew", now_s)
+        state.append(generation, f"{reason}; reconnecting the same workers", now_s)
 
 
 def _who_is_away(state: JobState) -> str:
-    """Of whose ranks nobody could know that they died."""
+    """Describe the nodes on which a death would go unnoticed, because their agents are unreachable."""
     nodes = [node.name for node in state.suspects() if state.has_members(node.name)]
     more = "" if len(nodes) <= NODES_NAMED else f" and {len(nodes) - NODES_NAMED} more"
-    return f", but the agent of {', '.join(nodes[:NODES_NAMED])}{more} is away" if nodes else ""
+    return f", but the agent of {', '.join(nodes[:NODES_NAMED])}{more} is unreachable" if nodes else ""
 
 
 def _refill(state: JobState, now_s: float) -> None:
-    """Keep the number of spares, once training goes on."""
+    """Start spares up to the configured number, once training has resumed."""
     config = state.config
     if state.refill_at_s is None or now_s < state.refill_at_s or state.incident is not None:
         return
     state.refill_at_s = None
     if state.start_failures >= config.start_failure_limit:
         state.say(
-            f"the last {state.start_failures} spares died while starting: no more are started", "warning"
+            f"the last {state.start_failures} spares died while starting: no more will be started", "warning"
         )
         return
     missing = config.world_size + config.spares - state.members.useful_count()
     for node, slot in state.free_slots()[: max(0, missing)]:
-        state.start_worker(node, slot, f"spare on the free slot {slot} of {node}")
+        state.start_worker(node, slot, f"new spare on slot {slot} of {node}")

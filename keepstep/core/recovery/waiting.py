@@ -1,4 +1,4 @@
-"""What a job waits for is said, now and every so often; and no wait is endless."""
+"""Log what the job is waiting for, and enforce the timeout."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ _NO_DIGITS = str.maketrans("", "", "0123456789")
 def wait_for(
     state: JobState, what: str, now_s: float, *, gives_up: bool, quiet_at_first: bool = False
 ) -> None:
-    """Say what is waited for, now and every so often; end the job when it has been too long."""
+    """Log a wait now and periodically. If `gives_up` is True, end the job after `spare_timeout_s`."""
     config = state.config
     until_s = now_s + config.spare_timeout_s if gives_up else None
-    limit = f", giving up after {config.spare_timeout_s:.0f} s" if gives_up else ""
+    limit = f" (timeout {config.spare_timeout_s:.0f} s)" if gives_up else ""
     if state.waiting is None:
         state.waiting = Waiting(
             what=what, since_s=now_s, next_say_s=now_s + config.waiting_say_s, until_s=until_s
@@ -29,7 +29,7 @@ def wait_for(
     if gives_up != (waiting.until_s is not None):
         waiting.until_s = until_s
     if what != waiting.what:
-        # At once, but not a line for each of a thousand nodes that join together.
+        # Log a change immediately, but rate-limit changed counts: a thousand nodes may join at once.
         counts = _without_numbers(what) == _without_numbers(waiting.what)
         waiting.what = what
         if quiet_at_first:
@@ -41,9 +41,9 @@ def wait_for(
             waiting.said_s = now_s
     waited_s = now_s - waiting.since_s
     if waiting.until_s is not None and now_s >= waiting.until_s:
-        state.end(EXIT_TEMPFAIL, f"waited {waited_s:.0f} s for {what}: nothing is left to go on with", now_s)
+        state.end(EXIT_TEMPFAIL, f"timed out after {waited_s:.0f} s waiting for {what}", now_s)
     elif now_s >= waiting.next_say_s:
-        state.say(f"still waiting for {what}, for {waited_s:.0f} s now{limit}", "warning")
+        state.say(f"still waiting for {what} after {waited_s:.0f} s{limit}", "warning")
         waiting.said_s, waiting.next_say_s = now_s, now_s + config.waiting_say_s
 
 
@@ -52,11 +52,11 @@ def _without_numbers(text: str) -> str:
 
 
 def waiting_marks(state: JobState) -> list[float | None]:
-    """When something has to be said or given up."""
+    """Return the times of the next log line and of the timeout."""
     return [state.waiting.next_say_s, state.waiting.until_s] if state.waiting is not None else []
 
 
 def refill_later(state: JobState, now_s: float) -> None:
-    """Spares are made good once training goes on, not before."""
+    """Schedule starting new spares, which happens only after training has resumed."""
     if state.refill_at_s is None:
         state.refill_at_s = now_s + state.config.refill_delay_s

@@ -1,8 +1,7 @@
-"""A process is gone or given up: what that means depends on what it was. It decides no successor.
+"""Handle a worker that has exited or was declared lost. Replacements are chosen in `recovery.rules`.
 
-A stopped process may be continued, and what it holds with it: the only living copy of a shard is waited for.
-
-Somebody stops a whole job to look at it, or a machine is suspended. What would be lost by patience is time alone.
+A stopped worker that holds the only copy of a shard is not killed. It may be continued, for example after a
+user has inspected the job or a machine was suspended, and waiting only costs time.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def process_lost(
     *,
     gone: bool = True,
 ) -> None:
-    """A process has ended; what that means depends on what it was. Until it is `gone` its slot is taken."""
+    """Handle a worker's exit according to its role. Its slot stays occupied until `gone` is True."""
     before, refusal = worker.standing, state.own_ends.pop(worker.number, None)
     worker.standing, worker.status = Standing.EXITED if gone else Standing.ENDING, status
     if state.stopping is not None or state.ending is not None or state.finishing:
@@ -44,7 +43,7 @@ def process_lost(
         if not state.restarting:
             refill_later(state, now_s)
     elif before is Standing.ENDING:
-        pass  # a member that was given up: its rank is already looked after
+        pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
         if refusal is not None and status is not None and status >= 0:
             _ended_itself(state, worker, status, refusal, now_s)
@@ -53,37 +52,37 @@ def process_lost(
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
         elif not worker.finished:
-            state.say(f"{state.name(worker.number)} ended by itself with status 0", "warning")
+            state.say(f"{state.name(worker.number)} exited early with status 0", "warning")
     else:
         _spare_lost(state, worker, before, status, text, now_s)
 
 
 def _ended_itself(state: JobState, worker: Worker, status: int, refusal: str, now_s: float) -> None:
-    """The script's own decision. With a status the job ends; without one, if the other ranks decide the same."""
+    """Handle a deliberate exit. A non-zero status ends the job; status 0 does if the other ranks exit too."""
     name = state.name(worker.number)
     if status:
-        reason = f"the script ended itself in {name} at step {worker.step}, with code {status}"
+        reason = f"the script exited with code {status} in {name} at step {worker.step}"
         until_s = now_s + state.config.exit_wait_s
         state.ending = Ending(exit_code=status, reason=reason, until_s=until_s, by="script")
     elif refusal:
         state.end(EXIT_USAGE, refusal, now_s, by="usage")
     else:
-        state.say(f"{name} ended by itself with status 0", "warning")
+        state.say(f"{name} exited early with status 0", "warning")
         if state.complaint is not None:
             state.complaint.until_s = now_s + state.config.complaint_grace_s
 
 
 def complaint_wait_s(state: JobState) -> float:
-    """How long something may still explain a failed collective: a death, or an exit that has been announced."""
+    """Return how long to wait for a death or an announced exit that would explain a failure report."""
     return state.config.exit_wait_s if state.own_ends else state.config.complaint_grace_s
 
 
 def _unwound(state: JobState, worker: Worker, now_s: float) -> None:
-    """Its collectives failed and, as without Keepstep, it ended with them: some other worker is the cause."""
-    state.say(f"{state.name(worker.number)} ended because its collectives failed", "warning")
+    """Handle a worker that exited because its collectives failed, which means another worker is the cause."""
+    state.say(f"{state.name(worker.number)} exited because its collectives failed", "warning")
     if state.complaint is None:
         until_s = now_s + complaint_wait_s(state)
-        reason = "its collectives failed, and it ended"
+        reason = "it exited because its collectives failed"
         state.complaint = Complaint(
             worker=worker.number, reason=reason, failed_s=now_s, seen_s=now_s, until_s=until_s
         )
@@ -95,7 +94,7 @@ def _spare_lost(
     who = f"worker {worker.number} (slot {worker.slot} of {worker.node})"
     log = f"logs/worker-{worker.number}.stderr in the run directory"
     if before is Standing.STARTING and ended_unfit(worker):
-        state.say(f"spare {who} failed its check and has ended: see {log}", "warning")
+        state.say(f"spare {who} failed its self-test and exited: see {log}", "warning")
         refill_later(state, now_s)
         return
     if before is Standing.PARKED and status == EXIT_RANK_READ:
@@ -112,7 +111,7 @@ def _spare_lost(
         first = not state.generations
         if first and status == 0:
             reason = (
-                f"{who} ended without calling keepstep.init(): call it in place of dist.init_process_group"
+                f"{who} exited without calling keepstep.init(): call it in place of dist.init_process_group"
             )
             state.end(EXIT_USAGE, reason, now_s, by="usage")
         elif first and status is not None and status > 0:
@@ -123,13 +122,13 @@ def _spare_lost(
                 by="script",
             )
         elif state.restarting and state.start_failures >= state.config.start_failure_limit:
-            reason = f"{who} {text} while starting, the {state.start_failures}th in a row"
+            reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
             state.end(code or 1, reason, now_s)
     elif ended_rehearsing(worker):
         rehearsal_failed(state)
     if state.over is None:
-        what = "while starting" if before is Standing.STARTING else "while parked"
-        state.say(f"spare worker {worker.number} {text} {what}; no rank is touched", "warning")
+        what = "while starting" if before is Standing.STARTING else "while idle"
+        state.say(f"spare worker {worker.number} {text} {what}; no rank is affected", "warning")
         refill_later(state, now_s)
 
 
@@ -142,10 +141,10 @@ def member_lost(
     first_evidence_s: float | None,
     kind: str | None = None,
 ) -> None:
-    """A rank has lost its player: open (or widen) the incident; `recovery` finds the heir."""
+    """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement."""
     newest = state.newest
     assert newest is not None
-    # Lost before its copy was complete it has come to no step; its rank stands where all ranks do.
+    # A replacement that was lost before its state arrived has no step yet, so use the published one.
     worker.step = max(worker.step, state.published)
     rank = newest.rank_of(worker.number)
     assert rank is not None
@@ -165,7 +164,7 @@ def member_lost(
 def _note_repetition(
     state: JobState, rank: int, worker: Worker, kind: str, cause: str, reason: str, now_s: float
 ) -> None:
-    """The same failure at the same step again and again is the script's own."""
+    """End the job if the same failure keeps recurring at the same step, which indicates a script bug."""
     if cause not in ("death", "hardware"):
         return
     key = (rank, worker.step, kind)
@@ -174,13 +173,17 @@ def _note_repetition(
         count = state.same_failures[key]
         state.end(
             state.last_exit_code,
-            f"{reason}: the same failure at the same step for the {count}. time, so it is the script's own",
+            f"{reason}: the same failure occurred {count} times at this step, so the script is the "
+            "likely cause",
             now_s,
         )
 
 
 def is_waited_for(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
-    """Whether a suspect is left alone: for as long as a rank waits for a spare, since its agent tells of it again and again."""
+    """Return whether to spare a stopped worker that holds a shard's last copy, for up to `spare_timeout_s`.
+
+    Its agent repeats the report, so the decision is made again periodically.
+    """
     if event.evidence.get("state") != STOPPED or not _holds_the_last_copy(state, event.worker):
         state.awaited.discard(event.worker)
         return False
@@ -193,21 +196,21 @@ def is_waited_for(state: JobState, event: WorkerSuspected, now_s: float) -> bool
         worker = state.members.workers[event.worker]
         process = f" (kill -CONT {worker.pid} on {worker.node})" if worker.pid else f" (on {worker.node})"
         state.say(
-            f"{state.name(event.worker)} is stopped, and nobody else has its state: waiting for it to be "
-            f"continued{process}, giving up after {limit_s:.0f} s",
+            f"{state.name(event.worker)} is stopped and holds the only copy of its state: waiting for "
+            f"it to continue{process}, for at most {limit_s:.0f} s",
             "warning",
         )
     return True
 
 
 def _holds_the_last_copy(state: JobState, number: int) -> bool:
-    """As far as shards are known. A replacement holds something once it has said that it received it."""
+    """Return whether no other worker is known to hold this shard. A replacement counts once it has its state."""
     rank = state.rank_of(number)
     if state.newest is None or rank is None or rank not in state.shards or not _has_state(state, number):
         return False
     newest, ranks = state.newest, [rank, *state.twins_of(rank)]
     twins = [newest.ranks[twin] for twin in ranks[1:]]
-    twins += [newest.donors[twin] for twin in ranks if twin in newest.donors]  # who has given a rank away
+    twins += [newest.donors[twin] for twin in ranks if twin in newest.donors]  # migration sources
     return not any(
         twin not in state.awaited and state.members.workers[twin].useful and _has_state(state, twin)
         for twin in twins

@@ -67,7 +67,7 @@ def _partition(tables: Mapping[int, Table], members: Iterable[int], names: Seque
 
 
 def _entries(tables: Iterable[Table]) -> dict[str, set[Entry]]:
-    """The distinct entries for each name. Callers share one object between ranks with equal tables."""
+    """Return the distinct entries for each name. Callers share one object between ranks with equal tables."""
     found: dict[str, set[Entry]] = {}
     for table in {id(table): table for table in tables}.values():
         for name, entry in table.items():

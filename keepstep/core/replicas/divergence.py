@@ -46,7 +46,7 @@ def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> No
     if encoded is None or len(set(encoded.values())) == 1:
         return
     if not all(map(state.is_member, encoded)):
-        return  # a rank changed hands during this step and may have reported twice
+        return  # a rank changed workers during this step and may have reported twice
     try:
         tables = decode_all(encoded)
     except WireError as error:

@@ -1,4 +1,4 @@
-"""Twins compared: ranks of one replica set must hold the same bytes after the same step."""
+"""Check that the ranks of a replica set have equal digests after the same step."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ KEPT_STEPS = 8
 
 
 class FingerprintBook:
-    """Remembers the digests of the last KEPT_STEPS steps and answers whether a new one fits."""
+    """The digests of the last KEPT_STEPS steps."""
 
     def __init__(self) -> None:
         self._seen: OrderedDict[int, dict[str, FingerprintTaken]] = OrderedDict()
         self._told: set[tuple[int, str]] = set()
 
     def disagreement(self, event: FingerprintTaken) -> FingerprintTaken | None:
-        """An earlier digest of the same shard and step that differs; told once per step and shard."""
+        """Return an earlier, different digest of the same shard and step, at most once per step and shard."""
         of_step = self._seen.setdefault(event.step, {})
         while len(self._seen) > KEPT_STEPS:
             oldest = min(self._seen)

@@ -1,4 +1,4 @@
-"""The table of replicas in one line for the log, and what the loss of a rank without a twin would mean."""
+"""Summarize the replica table in one log line, and format sizes and rank lists."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def size(count: int) -> str:
-    """Bytes for people: 1.2 GB."""
+    """Format a byte count, for example "1.2 GB"."""
     value, unit = float(count), 0
     while value >= 999.5 and unit < len(_UNITS) - 1:
         value, unit = value / 1000, unit + 1
@@ -19,12 +19,12 @@ def size(count: int) -> str:
 
 
 def counted(count: int, thing: str) -> str:
-    """ "1 spare", "2 spares"."""
+    """Format a count with its noun: "1 spare", "2 spares"."""
     return f"{count} {thing}{'s' * (count != 1)}"
 
 
 def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
-    """Ranks (ascending) in words, runs folded: "0-3, 7 and 12 more"."""
+    """Format ascending ranks as ranges, for example "0-3, 7 and 12 more"."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][1] + 1:
@@ -37,7 +37,7 @@ def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
 
 
 def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
-    """(the line, its level): "warning" when a rank, or a node, is the last holder of something."""
+    """Return the summary line and its log level, "warning" if one rank or node holds a shard's only copies."""
     shards, least = table["shard_count"], table["least_copies"]
     one = shards == 1
     head = f"state: {size(table['bytes'])} in {shards} shard{'s' * (not one)}"
@@ -47,20 +47,23 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     if records["tensors"]:
         count = records["tensors"]
         parts.append(
-            f"{count} tensor{'s' * (count != 1)} and values of each rank ({size(records['bytes'])}) have no twin: records"
+            f"per-rank state: {count} tensor{'s' * (count != 1)} and values ({size(records['bytes'])}) "
+            "without a replica, saved in state records"
         )
     if least >= 2 and table["nodes"] > 1 and table["least_nodes"] < 2:
         level = "warning"
         alone = next(row for row in table["shards"] if len(row["nodes"]) < 2)
         parts.append(
-            f"all copies of {alone['place']} (ranks {numbers(alone['ranks'])}) are on node {alone['nodes'][0]}: "
-            "the loss of that node would take every rank back to the script's own checkpoint"
+            f"all copies of {alone['place']} (ranks {numbers(alone['ranks'])}) are on node "
+            f"{alone['nodes'][0]}: losing that node would roll all ranks back to the script's own "
+            "checkpoint"
         )
     for row in table["parts"]:
         if row["check"] == DIFFERS:
             level = "error"
             parts.append(
-                f"{row['part']} of ranks {numbers(row['differing_ranks'])} differ from their twins: they are no copies"
+                f"{row['part']} of ranks {numbers(row['differing_ranks'])} differ from their replicas "
+                "and cannot be used for recovery"
             )
     return "; ".join(parts), level
 
@@ -76,16 +79,16 @@ def _copies(table: Mapping[str, Any]) -> str:
 
 
 def _loss(table: Mapping[str, Any]) -> str:
-    """In plain words what has one copy only, and what the loss of its holder would mean."""
-    ranks, cost = table["without_twin"], "all ranks go back to the script's own checkpoint"
+    """Describe the state that has only one copy, and the cost of losing it."""
+    ranks, cost = table["without_twin"], "all ranks roll back to the script's own checkpoint"
     if table["world_size"] == 1:
-        text = f"the only rank has no twin: when it is lost, {cost}"
+        text = f"the only rank has no replica: if it is lost, {cost}"
     elif len(ranks) == table["world_size"]:
-        text = f"no rank has a twin: when any rank is lost, {cost}"
+        text = f"no rank has a replica: if any rank is lost, {cost}"
     elif len(ranks) == 1:
-        text = f"rank {ranks[0]} has no twin: when it is lost, {cost}"
+        text = f"rank {ranks[0]} has no replica: if it is lost, {cost}"
     else:
-        text = f"ranks {numbers(ranks)} have no twin: when one of them is lost, {cost}"
+        text = f"ranks {numbers(ranks)} have no replica: if one of them is lost, {cost}"
     single = [row for row in table["parts"] if row["least_copies"] < 2 and row["part"] != PER_RANK]
     if not single:
         return text

@@ -1,6 +1,6 @@
-"""What the controller does with what ranks say of their state: keep it, say it in one line, answer for it.
+"""Collect the ranks' state descriptions into the replica table, and log and serve it.
 
-The line comes once all ranks of a world have described themselves, and again after each recovery.
+The summary is logged when all ranks have described their state, and again after each recovery.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from keepstep.core.replicas.formatting import replica_line
 from keepstep.core.replicas.table import Holder, ReplicaBook
 from keepstep.core.state.job_state import JobState
 
-ABOUT = "state"  # the ledger's note that keeps the whole book
+ABOUT = "state"  # `about` value of the ledger note that stores the table
 
 
 def state_described(state: JobState, event: StateDescribed) -> bool:
-    """One rank's manifest. The last of them makes the table, which is said and written down: then True."""
+    """Record one rank's description. If it completes the table, persist and log the table and return True."""
     if not state.is_member(event.worker) or state.rank_of(event.worker) != event.rank:
         return False
     if not state.replicas.describe(event):
@@ -28,20 +28,20 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
 
 
 def fingerprint_seen(state: JobState, event: FingerprintTaken) -> None:
-    """One rank's digests, compared when all ranks are described."""
+    """Record one rank's digests, to be compared when all ranks are described."""
     if state.rank_of(event.worker) == event.rank:
         state.replicas.fingerprint(event)
 
 
 def say_replicas(state: JobState) -> None:
-    """The table in one line, once it is complete. Of a world that is being started again there is nothing to say."""
+    """Log the table's summary, unless the table is incomplete or the job is restarting."""
     if state.replicas.complete and not state.restarting:
         text, level = replica_line(state.replicas.table(holders(state)))
         state.say(text, level)
 
 
 def holders(state: JobState) -> dict[int, Holder]:
-    """By rank: the live worker that holds its state. One that is still receiving holds nothing yet."""
+    """Map each rank to the live worker that holds its state, excluding replacements still receiving it."""
     if state.restarting or state.newest is None:
         return {}
     incident, found = state.incident, {}
@@ -60,13 +60,13 @@ def _rack(state: JobState, node: str) -> str:
 
 
 def replicas(state: JobState) -> dict[str, Any]:
-    """What `keepstep replicas` shows of a running job."""
+    """Return what `keepstep replicas` shows for a running job."""
     generation = None if state.newest is None else state.newest.number
     return answer(state.replicas, holders(state), generation)
 
 
 def answer(book: ReplicaBook, held_by: Mapping[int, Holder], generation: int | None) -> dict[str, Any]:
-    """The table with its line; of a job that is still young, how many ranks have spoken."""
+    """Return the table with its summary line, which reports progress while the table is incomplete."""
     table = book.table(held_by)
     line = (
         replica_line(table)[0]
@@ -77,7 +77,9 @@ def answer(book: ReplicaBook, held_by: Mapping[int, Holder], generation: int | N
 
 
 def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str, Any]:
-    """The same from a ledger's (kind, body), oldest first: who held what in its last generation."""
+    """Return the table of a finished job's last generation from its ledger's (kind, body) pairs, oldest
+    first.
+    """
     book, ranks, places, racks = ReplicaBook(0), [], {}, {}
     number: int | None = None
     for kind, body in entries:

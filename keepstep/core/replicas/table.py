@@ -1,8 +1,7 @@
-"""Which bytes of a job's state lie where: from what each rank said of its own, once, to a table.
+"""The replica table: which ranks hold which parts of the job's state.
 
-Ranks that must hold the same bytes are told by structure (`StatePart.identity`, the shard), and what they
-really hold is compared by the digests that they took after the same step. It knows nothing of processes
-that live or die: who holds what at this moment is asked as an argument.
+Replicas are identified by structure (`StatePart.identity` and the shard) and verified by comparing digests
+taken after the same step. The caller supplies the live workers.
 """
 
 from __future__ import annotations
@@ -16,9 +15,10 @@ from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.types import StatePart
 
 PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
-PER_RANK = "per rank"  # the part that is one rank's own by nature: its records keep it
+PER_RANK = "per rank"  # state that differs by design and is saved in state records
+# Check results, which are stored in ledgers. A "twin" is a replica.
 VERIFIED, DIFFERS, UNCHECKED, ALONE = "verified", "differs", "not checked", "no twin"
-NAMED_HOLDINGS = 64  # so many different holdings keep the names of their tensors
+NAMED_HOLDINGS = 64  # tensor names are kept for this many distinct holdings
 MOST_NAMES = 32
 MOST_ROWS = 1024
 
@@ -34,7 +34,7 @@ class Holder:
 
 @dataclass(slots=True)
 class Holding:
-    """What the ranks of one kind hold, all of it alike: one object for all of them."""
+    """The state layout shared by a set of ranks."""
 
     shard: str
     place: str
@@ -43,7 +43,7 @@ class Holding:
 
 
 class ReplicaBook:
-    """What every rank said of its state. Complete when all have spoken."""
+    """Each rank's description of its state. It is complete when all ranks have reported."""
 
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
@@ -54,24 +54,24 @@ class ReplicaBook:
         self._digest_step = -1
         self._checks: dict[
             tuple[str, str], tuple[str, tuple[int, ...]]
-        ] = {}  # part, identity -> word, odd ones
+        ] = {}  # (part, identity) -> (check result, differing ranks)
 
     @property
     def complete(self) -> bool:
         return len(self._of_rank) == self.world_size
 
     def shards(self) -> dict[int, str]:
-        """Rank -> identity of the bytes that it holds, of those that have spoken."""
+        """Map each rank that has reported to its shard."""
         return {rank: holding.shard for rank, holding in self._of_rank.items() if holding.shard}
 
     def largest_bytes(self) -> int:
-        """The most that a rank holds, its record left out; 0 before anybody has spoken."""
+        """Return the largest state size of any rank, excluding per-rank state, or 0 if none has reported."""
         return max((sum(p.bytes for p in _shared(h)) for h in self._holdings.values() if h.ranks), default=0)
 
-    # ---- what ranks say ---------------------------------------------------------------------------
+    # ---- reports from ranks ----------------------------------------------------------------------
 
     def describe(self, event: StateDescribed) -> bool:
-        """Take in what a rank holds. True when this made the book complete."""
+        """Record a rank's description. Return True if it completed the table."""
         if not 0 <= event.rank < self.world_size:
             return False
         before = self.complete
@@ -112,7 +112,7 @@ class ReplicaBook:
         self._of_rank[rank] = holding
 
     def _compare(self) -> None:
-        """Twins by structure must have equal digests: part by part, over all ranks that hold it."""
+        """Compare the digests of each part across all ranks that hold it."""
         found: dict[tuple[str, str], dict[str, list[int]]] = {}
         for rank, holding in self._of_rank.items():
             digests = self._digests.get(rank, {})
@@ -123,10 +123,10 @@ class ReplicaBook:
             self._checks[key] = _judged(by_digest)
         self._digests = {}
 
-    # ---- for the ledger ---------------------------------------------------------------------------
+    # ---- serialization ---------------------------------------------------------------------------
 
     def body(self) -> dict[str, Any]:
-        """All of it as JSON takes it; `load` reads it."""
+        """Return the JSON form that `load` reads."""
         holdings = []
         for holding in self._holdings.values():
             if holding.ranks:
@@ -140,7 +140,7 @@ class ReplicaBook:
 
     @classmethod
     def load(cls, body: Mapping[str, Any]) -> ReplicaBook:
-        """The book that `body` was taken of. Raises KeyError, TypeError or ValueError for another body."""
+        """Invert `body`. Raises KeyError, TypeError or ValueError for malformed input."""
         book = cls(int(body["world_size"]))
         book.step = int(body["step"])
         for row in body["holdings"]:
@@ -157,7 +157,7 @@ class ReplicaBook:
     # ---- the table --------------------------------------------------------------------------------
 
     def table(self, holders: Mapping[int, Holder]) -> dict[str, Any]:
-        """Who holds what now. `holders`: by rank, those that live and have their state."""
+        """Return the current table. `holders` maps ranks to the live workers that have their state."""
         by_shard: dict[str, list[Holding]] = {}
         for holding in self._holdings.values():
             if holding.ranks:
@@ -207,7 +207,7 @@ class ReplicaBook:
         }
 
     def _part_rows(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
-        """One row for each part: over all its identities, those bytes once each, and the fewest copies."""
+        """Return one row per part, counting the bytes of each identity once."""
         found: dict[str, dict[str, tuple[StatePart, set[int]]]] = {}
         for holding in self._holdings.values():
             for part in holding.parts if holding.ranks else ():
@@ -243,7 +243,7 @@ class ReplicaBook:
         }
 
     def _alone(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
-        """Tensors without a live twin, by name, the largest first; one row for a name that every rank has."""
+        """Return the tensors without a live replica, largest first, with one row per name."""
         copies: Counter[tuple[str, str]] = Counter()
         for rank, holding in self._of_rank.items():
             copies.update((part.part, part.identity) for part in holding.parts if rank in holders)
@@ -263,7 +263,7 @@ class ReplicaBook:
         return sorted(found.values(), key=lambda row: (row["kept"] == "records", -row["bytes"], row["name"]))
 
     def _records(self) -> dict[str, int]:
-        """What one rank's records hold, at most: how many things and bytes."""
+        """Return the tensor count and size of the largest per-rank state."""
         own = [part for h in self._holdings.values() if h.ranks for part in h.parts if part.part == PER_RANK]
         largest = max(own, key=lambda part: part.bytes, default=None)
         return {"tensors": largest.tensors if largest else 0, "bytes": largest.bytes if largest else 0}
@@ -279,7 +279,7 @@ class ReplicaBook:
 
 
 def _judged(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
-    """What the digests of one piece's holders say, and the ranks that differ from most."""
+    """Return the check result for one part's digests, and the ranks that differ from the largest group."""
     holders = sum(len(ranks) for ranks in by_digest.values())
     told = {digest: ranks for digest, ranks in by_digest.items() if digest}
     if holders < 2:
@@ -291,7 +291,7 @@ def _judged(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
 
 
 def _shared(holding: Holding) -> list[StatePart]:
-    """The parts that other ranks may hold too."""
+    """Return the parts that can be replicated."""
     return [part for part in holding.parts if part.part != PER_RANK]
 
 

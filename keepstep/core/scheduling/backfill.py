@@ -1,9 +1,8 @@
-"""Fill jobs: slots of idle spares run low-priority commands, and are given back before a rank needs them.
+"""Run low-priority backfill jobs on idle slots, and evict them when a rank needs the slot.
 
-While training goes on, the queue is put onto slots without a rank, the highest priority first. A spare on a
-borrowed slot is no candidate for a rank; who needs it has the fill job evicted (the lowest priority and the
-youngest first), and it becomes one when its agent says that no process is left. An evicted job goes back to
-the queue. `pursue_fill` runs when nothing fails; `reclaim` is called by whoever lacks a spare.
+While training is healthy, `pursue_fill` starts queued jobs in priority order on slots without a rank. A spare
+on such a slot cannot take a rank until `reclaim` has evicted the job (lowest priority and newest first) and
+the agent reports that its processes have exited. Evicted jobs are requeued.
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ from keepstep.core.state.job_state import JobState
 
 
 def fill_refusal(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
-    """Why a request about fill jobs cannot be met; None when it can."""
+    """Return why a backfill request would be rejected, or None."""
     if state.over is not None or state.ending is not None or state.stopping is not None or state.finishing:
-        return "the job is ending: it takes no fill jobs any more"
+        return "the job is ending and no longer accepts backfill requests"
     if isinstance(event, BackfillAdded):
         if state.config.observe:
-            return "the job runs in observe mode, in which nothing is started for it"
+            return "backfill jobs cannot run in observe mode"
         if len(state.fill.queued()) >= MOST_WAITING:
-            return f"{MOST_WAITING} fill jobs wait already"
+            return f"the queue is full: {MOST_WAITING} backfill jobs are waiting"
         return None
     job = state.fill.jobs.get(event.fill)
     if job is None:
-        return f"there is no fill job {event.fill}"
+        return f"there is no backfill job {event.fill}"
     if job.removed or not (job.on_slot or job.stage is FillStage.QUEUED):
-        return f"fill job {event.fill} is {'being removed' if job.on_slot else job.stage.value} already"
+        return f"backfill job {event.fill} is already {'being removed' if job.on_slot else job.stage.value}"
     return None
 
 
@@ -46,7 +45,7 @@ def fill_added(state: JobState, event: BackfillAdded) -> None:
         by=event.by,
     )
     _note(state, job)
-    state.say(f"fill job {job.number} is queued: {' '.join(job.command)[:200]}")
+    state.say(f"backfill job {job.number} is queued: {' '.join(job.command)[:200]}")
 
 
 def fill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
@@ -57,16 +56,16 @@ def fill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
     if job.stage is FillStage.QUEUED:
         job.stage = FillStage.REMOVED
         _note(state, job)
-        state.say(f"fill job {job.number} is removed")
+        state.say(f"backfill job {job.number} was removed")
     else:
         _evict(state, job, "it was removed", now_s)
 
 
 def fill_ended(state: JobState, event: BackfillEnded) -> None:
-    """Nothing of this run is left. Who was told to leave comes back, whatever its status; others are over."""
+    """Handle the end of a run. An evicted job is requeued regardless of its exit status."""
     job = state.fill.jobs.get(event.fill)
     if job is None or not job.on_slot or job.runs != event.run:
-        return  # told twice, or given up with its node
+        return  # a duplicate, or the run was lost with its node
     where = f"slot {job.slot} of {job.node}"
     told_to_leave = job.stage is FillStage.LEAVING
     job.status, job.detail = event.status, event.detail
@@ -80,15 +79,15 @@ def fill_ended(state: JobState, event: BackfillEnded) -> None:
     _note(state, job)
     how = event.detail or say_status(event.status)
     left = f" within {event.waited_s:.2f} s" if told_to_leave else ""
-    after = ", it is queued again" if job.stage is FillStage.QUEUED else ""
+    after = ", requeued" if job.stage is FillStage.QUEUED else ""
     level = "warning" if job.stage is FillStage.FAILED else "info"
-    state.say(f"fill job {job.number} has left {where}{left} ({how}){after}", level)
+    state.say(f"backfill job {job.number} has left {where}{left} ({how}){after}", level)
 
 
 def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
-    """An agent came back with these runs, or is gone (`known` is empty).
+    """Reconcile backfill jobs with the runs that an agent reports. `known` is empty for a lost agent.
 
-    What it does not know any more is queued again; what it was given up for meanwhile has to leave.
+    Runs that the agent no longer has are requeued, and runs that the controller has written off are stopped.
     """
     for job in list(state.fill.jobs.values()):
         if job.on_slot and job.node == node:
@@ -97,7 +96,8 @@ def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
                 job.status, job.detail = None, "its node's agent is gone"
                 _note(state, job)
                 state.say(
-                    f"fill job {job.number} was lost with the agent of {node}, it is {job.stage.value} again"
+                    f"backfill job {job.number} was lost with the agent of {node} and is now "
+                    f"{job.stage.value}"
                 )
             elif job.stage is FillStage.LEAVING:
                 state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=node))
@@ -108,7 +108,7 @@ def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
 
 
 def pursue_fill(state: JobState, now_s: float) -> None:
-    """Put the queue onto slots that no rank needs now."""
+    """Start queued jobs on idle slots, and evict jobs from draining nodes."""
     if state.incident is not None or not state.setup_over or not state.fill.jobs:
         return
     for job in list(state.fill.borrowed.values()):
@@ -122,7 +122,7 @@ def pursue_fill(state: JobState, now_s: float) -> None:
         job.runs += 1
         _note(state, job)
         again = f", run {job.runs}" if job.runs > 1 else ""
-        state.say(f"fill job {job.number} starts on slot {slot} of {node}{again}")
+        state.say(f"backfill job {job.number} starts on slot {slot} of {node}{again}")
         state.actions.append(
             StartBackfill(
                 fill=job.number,
@@ -137,9 +137,9 @@ def pursue_fill(state: JobState, now_s: float) -> None:
 
 
 def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = "") -> list[FillJob]:
-    """Have up to `wanted` slots with a parked spare given back; on `node` only, where one is named.
+    """Evict backfill jobs from up to `wanted` slots that have an idle spare, on `node` if given.
 
-    Returns the fill jobs that are leaving them, earlier orders included; whoever lacks a spare waits for these.
+    Returns the jobs to wait for, including those that were already being evicted.
     """
     parked = {(spare.node, spare.slot) for spare in state.borrowed_spares()}
     jobs = [job for place, job in state.fill.borrowed.items() if place in parked and node in ("", job.node)]
@@ -150,7 +150,7 @@ def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = ""
 
 
 def reclaim_slot(state: JobState, node: str, slot: int, why: str, now_s: float) -> None:
-    """A worker is started there and will play a rank as soon as it can: its fill job leaves meanwhile."""
+    """Evict the backfill job, if any, from a slot whose worker is about to take a rank."""
     job = state.fill.borrowed.get((node, slot))
     if job is not None:
         _evict(state, job, why, now_s)
@@ -162,8 +162,8 @@ def reclaim_all(state: JobState, why: str, now_s: float) -> None:
 
 
 def say_leaving(jobs: Collection[FillJob]) -> str:
-    """What is waited for, in words."""
-    places = ", ".join(f"fill job {job.number} to leave slot {job.slot} of {job.node}" for job in jobs)
+    """Describe the evictions that are being waited for."""
+    places = ", ".join(f"backfill job {job.number} to leave slot {job.slot} of {job.node}" for job in jobs)
     return places
 
 
@@ -172,17 +172,17 @@ def _evict(state: JobState, job: FillJob, why: str, now_s: float) -> None:
         return
     job.stage, job.leaving_since_s = FillStage.LEAVING, now_s
     _note(state, job)
-    state.say(f"fill job {job.number} must leave slot {job.slot} of {job.node}: {why}")
+    state.say(f"evicting backfill job {job.number} from slot {job.slot} of {job.node}: {why}")
     state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=job.node))
 
 
 def _idle_slots(state: JobState) -> list[tuple[str, int]]:
-    """Slots without a rank and without a fill job: free ones first, then those of spares, the best spare last."""
+    """Return the slots available for backfill: free ones first, then those of spares, best spare last."""
     claimed = state.moves.targets()
     spares = [spare for spare in reversed(state.spares()) if spare.number not in claimed]
     for spare in spares:
-        state.stand_by(spare)  # nobody tells it any more once its slot is borrowed
-    # A free slot is about to get a spare while spares are missing: it waits for that one.
+        state.stand_by(spare)  # it would not be told to warm up once its slot is in use
+    # While spares are missing, leave free slots for them to start on.
     wanted = state.config.world_size + state.config.spares
     free = state.free_slots() if state.members.useful_count() >= wanted else []
     places = [*free, *((spare.node, spare.slot) for spare in spares)]

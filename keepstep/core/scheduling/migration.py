@@ -1,8 +1,8 @@
-"""Planned moves: a rank goes to another worker while its player still lives, and training does not stop for it.
+"""Live migration: move a rank to another worker while training continues.
 
-The source is told to lend its state, the target to build as the rank and to copy it, both while training goes
-on. Only then the planned generation is written down and announced ahead; the source puts it into the gate.
-Until then the death of a target costs nobody anything. `pursue_moves` runs when nothing fails.
+The source serves its state while the target builds the rank and copies it. The planned generation is then
+persisted and announced, and the source signals the switch in the commit barrier. Losing a target before that
+does not affect training. `pursue_moves` runs only while there is no failure.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ from keepstep.core.state.membership import Standing, Worker
 from keepstep.core.state.migrations import POLICY, Move, Stage
 from keepstep.core.timeouts import RULES, Workload
 
-TRIES = 3  # targets that die while they are prepared, until the move is given up
+TRIES = 3  # a migration is canceled after losing this many targets
 
 
 # ---- requests ---------------------------------------------------------------------------------------
 
 
 def move_refusal(state: JobState, rank: int, to: str) -> str | None:
-    """Why this move cannot be asked for, in one line; None when it can."""
+    """Return why a migration would be rejected, or None."""
     size = state.config.world_size
     if not 0 <= rank < size:
         return f"there is no rank {rank}: this job has ranks 0 to {size - 1}"
     if rank in state.moves.by_rank:
         move = state.moves.by_rank[rank]
-        return f"rank {rank} is moving already ({move.stage.value}, because of {move.reason})"
+        return f"rank {rank} is already migrating (stage {move.stage.value}, reason: {move.reason})"
     if state.over is not None or state.finishing:
         return "the job has finished"
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
         return f"protection is off: {why}"
     if state.restarting or state.newest is None or not state.setup_over:
-        return f"the job is in its setup: a rank can be moved from step {state.config.setup_steps} on"
+        return f"the job is still in setup: ranks can be migrated from step {state.config.setup_steps} on"
     if state.config.observe:
-        return "the job runs with --mode observe: nothing is touched"
+        return "ranks cannot be migrated with --mode observe"
     return None if not to else _place_refusal(state, rank, to)
 
 
@@ -65,33 +65,33 @@ def _place_refusal(state: JobState, rank: int, to: str) -> str | None:
     claimed = state.moves.targets()
     spare = any(w.node == to and w.number not in claimed for w in state.reserves())
     if not spare and not any(node == to for node, _ in state.free_slots()):
-        return f"node {to} is full: it has neither a parked spare nor a free slot for rank {rank}"
+        return f"node {to} is full: it has neither an idle spare nor a free slot for rank {rank}"
     return None
 
 
 def drain_refusal(state: JobState, node: str) -> str | None:
-    """Why this node cannot be drained; None when it can."""
+    """Return why a drain would be rejected, or None."""
     if node not in state.members.slots:
         known = ", ".join(sorted(state.members.slots)) or "none"
         return f"there is no node {node}: the nodes are {known}"
     if node in state.moves.draining:
-        return f"node {node} is being drained already ({state.moves.draining[node]})"
+        return f"node {node} is already being drained ({state.moves.draining[node]})"
     return None
 
 
 def undrain_refusal(state: JobState, node: str) -> str | None:
-    """Why this node cannot be given back; None when it can."""
+    """Return why an undrain would be rejected, or None."""
     kept_out = node in state.moves.draining or barred_on(state, node)
     return None if kept_out else f"node {node} is not being drained"
 
 
 def barred_on(state: JobState, node: str) -> set[tuple[str, int]]:
-    """The slots of a node that the policy keeps out."""
+    """Return the node's slots that the policy has quarantined."""
     return {place for place in state.policy_barred if place[0] == node}
 
 
 def forget_drain(state: JobState, node: str) -> None:
-    """The node may be used again, with all its slots; one whose own checks failed stays quarantined."""
+    """Make a node and its slots available again. Slots that failed their self-tests stay quarantined."""
     barred = barred_on(state, node)
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
@@ -103,7 +103,7 @@ def forget_drain(state: JobState, node: str) -> None:
 def move_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
     refusal = move_refusal(state, event.rank, event.to)
     if refusal is not None:
-        state.say(f"rank {event.rank} is not moved: {refusal}", "warning")
+        state.say(f"rank {event.rank} will not be migrated: {refusal}", "warning")
         return
     if state.config.replace_unit == "rank":
         _ask(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
@@ -111,14 +111,14 @@ def move_requested(state: JobState, event: MigrationRequested, now_s: float) -> 
     node = state.node_of_rank(event.rank)
     for rank in ranks_on(state, node) or [event.rank]:
         if rank not in state.moves.by_rank:
-            why = event.reason if rank == event.rank else f"its node moves as a whole: {event.reason}"
+            why = event.reason if rank == event.rank else f"its whole node is migrating: {event.reason}"
             _ask(state, rank, why, event.by, node, now_s, event.to)
 
 
 def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> None:
     refusal = drain_refusal(state, event.node)
     if refusal is not None:
-        state.say(f"node {event.node} is not drained: {refusal}", "warning")
+        state.say(f"cannot drain node {event.node}: {refusal}", "warning")
         return
     state.moves.draining[event.node] = event.reason
     if event.by == POLICY:
@@ -126,20 +126,20 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
     body = {"node": event.node, "reason": event.reason, "by": event.by}
     state.persist("note", {"about": "drain", **body})
     ranks = ranks_on(state, event.node)
-    what = f"its ranks {', '.join(map(str, ranks))} move away" if ranks else "no rank is played there"
-    state.say(f"node {event.node} is drained ({event.reason}): {what}, and nothing new starts there")
+    what = f"migrating ranks {', '.join(map(str, ranks))}" if ranks else "it runs no ranks"
+    state.say(f"draining node {event.node} ({event.reason}): {what}; no new workers will start there")
 
 
 def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
-    """A node is about to leave: it is drained until it has left, or has joined anew."""
+    """Drain a node that is shutting down, until it has left or rejoined."""
     if drain_refusal(state, event.node) is None:
         state.moves.leaving.add(event.node)
-        reason = f"it is told to end ({event.reason})"
+        reason = f"it is shutting down ({event.reason})"
         drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
 
 
 def has_left(state: JobState, node: str) -> None:
-    """Its agent is gone, or another one is there: the drain that it had asked for is over."""
+    """End the drain that a node's agent requested, because that agent has exited or been replaced."""
     if node in state.moves.leaving:
         state.moves.leaving.discard(node)
         state.moves.draining.pop(node, None)
@@ -153,15 +153,15 @@ def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) ->
         return
     forget_drain(state, event.node)
     state.persist("note", {"about": "undrain", "node": event.node})
-    state.say(f"node {event.node} may be used again")
+    state.say(f"node {event.node} is available again")
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
         if move.unit == event.node and move.stage is not Stage.SWITCHING:
-            _drop(state, rank, f"node {event.node} may be used again")
+            _drop(state, rank, f"node {event.node} is available again")
 
 
 def ranks_on(state: JobState, node: str) -> list[int]:
-    """The ranks that are played on a node."""
+    """Return the ranks that run on a node."""
     return (
         []
         if state.newest is None
@@ -176,20 +176,20 @@ def _ask(state: JobState, rank: int, reason: str, by: str, unit: str, now_s: flo
     state.moves.by_rank[rank] = move
     state.persist("note", {"about": "move", **move.body()})
     where = f" to node {to}" if to else ""
-    state.say(f"rank {rank} is to move from worker {source}{where} ({reason}; asked for by {by})")
+    state.say(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
 
 
 def _drop(state: JobState, rank: int, why: str) -> None:
     move = state.moves.by_rank.pop(rank)
     state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
-    state.say(f"rank {rank} is not moved: {why}", "warning")
+    state.say(f"rank {rank} will not be migrated: {why}", "warning")
 
 
-# ---- what source and target report ---------------------------------------------------------------------
+# ---- reports from sources and targets ------------------------------------------------------------
 
 
 def lend_ready(state: JobState, event: MigrationSourceReady) -> None:
-    """The source can be copied from: the target builds as the rank."""
+    """Tell the target to prepare, now that the source is serving its state."""
     for move in state.moves.by_rank.values():
         if (move.source, move.target) == (event.worker, event.target) and move.stage is Stage.LENDING:
             move.stage, move.address = Stage.PREPARING, event.address
@@ -199,35 +199,37 @@ def lend_ready(state: JobState, event: MigrationSourceReady) -> None:
 
 
 def move_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
-    """The target is built as the rank, and has copied its state once (or found that a step is too short)."""
+    """Record that the target has built the rank and copied its state, or found a step too short for the copy."""
     rank = state.moves.targets().get(event.worker)
     move = None if rank is None else state.moves.by_rank[rank]
     if move is None or move.stage not in (Stage.PREPARING, Stage.READY, Stage.SWITCHING):
         return
     move.copied_bytes, move.copy_s, move.fits = event.bytes, event.seconds, event.fits
-    if move.stage is not Stage.PREPARING:  # the copy for the switch itself went otherwise than the first
+    if move.stage is not Stage.PREPARING:  # the final copy had a different result than the first
         seen = {} if state.incident is None else state.incident.evidence
         for one in seen.get("moves", ()):
             if one["rank"] == rank:
                 one.update(copied_bytes=event.bytes, copy_s=event.seconds, fits=event.fits)
         return
     move.stage, move.ready_s = Stage.READY, now_s
-    how = "" if event.fits else "; a step was too short to copy it in: the source will wait a moment for that"
+    how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
     state.say(
         f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
         f"request ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s){how}"
     )
 
 
-# ---- the rules -------------------------------------------------------------------------------------------
+# ---- decisions -----------------------------------------------------------------------------------
 
 
 def pursue_moves(state: JobState, now_s: float) -> None:
-    """Find targets, and switch when they are ready. Nobody is gone and nobody complains."""
+    """Find targets and switch to those that are ready. Call only while there is no lost member or failure
+    report.
+    """
     book = state.moves
     if book.pending:
         if book.switch_until_s is not None and now_s >= book.switch_until_s:
-            enter_now(state, f"the switch was not made within {book.switch_timeout_s:.0f} s")
+            enter_now(state, f"the planned switch did not happen within {book.switch_timeout_s:.0f} s")
         return
     if not state.setup_over or state.incident is not None:
         return
@@ -249,18 +251,18 @@ def pursue_moves(state: JobState, now_s: float) -> None:
 
 
 def move_marks(state: JobState) -> list[float | None]:
-    """When `pursue_moves` has something to do though nothing happens."""
+    """Return when `pursue_moves` must run even if no event arrives."""
     return [state.moves.switch_until_s if state.moves.pending else None]
 
 
 def enter_now(state: JobState, why: str) -> None:
-    """Tell everybody to enter the planned generation at once, from whatever step they are in."""
+    """Force all members into the planned generation immediately, whichever step they are in."""
     state.moves.pending, state.moves.switch_until_s = False, None
     state.announce(why)
 
 
 def forget_copies(state: JobState, node: str) -> None:
-    """An agent came back: what it was to pass on about moves may be lost, so it is said again."""
+    """Restart the migrations that involve a rejoined agent, which may have missed their commands."""
     workers = state.members.workers
     for move in state.moves.by_rank.values():
         ends = [workers[number].node for number in (move.source, move.target) if number is not None]
@@ -269,7 +271,7 @@ def forget_copies(state: JobState, node: str) -> None:
 
 
 def retire_donors(state: JobState) -> None:
-    """Training goes on in the newest generation: whoever only lent its state is done."""
+    """Kill the migration sources once training has resumed in the newest generation."""
     assert state.newest is not None
     for donor, rank in state.newest.donors.items():
         if donor in state.moves.retired:
@@ -279,33 +281,33 @@ def retire_donors(state: JobState) -> None:
         state.moves.retired.add(donor)
         state.forget_places()
         state.persist("note", {"about": "retired", "worker": donor, "rank": rank, "target": target})
-        state.kill(donor, f"rank {rank} has moved to worker {target} on {worker.node}")
+        state.kill(donor, f"rank {rank} has migrated to worker {target} on {worker.node}")
         move = state.moves.by_rank.pop(rank, None)
         if move is not None:
             state.persist("note", {"about": "move", **move.body(), "stage": "done"})
     for node in state.moves.draining:
         if state.newest.donors and not ranks_on(state, node):
-            state.say(f"node {node} is drained: no rank is played there any more")
+            state.say(f"node {node} is drained: it no longer runs any ranks")
 
 
 def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
-    """One move's next small step."""
+    """Advance one migration."""
     assert state.newest is not None
     if state.newest.ranks[rank] == move.target:
-        del state.moves.by_rank[rank]  # a failure made it the rank's player
+        del state.moves.by_rank[rank]  # a recovery has already given it the rank
         state.persist("note", {"about": "move", **move.body(), "stage": "done"})
         return
     if state.newest.ranks[rank] != move.source:
-        _drop(state, rank, f"worker {move.source} does not play it any more")
+        _drop(state, rank, f"worker {move.source} no longer runs it")
         return
     if move.lent_in != state.newest.number:
-        move.stage = Stage.ASKED  # whoever enters another generation lends nothing any more
+        move.stage = Stage.ASKED  # a source stops serving when it enters another generation
     target = None if move.target is None else state.members.workers[move.target]
     if target is not None and not _usable(state, target):
         move.target, move.stage, target = None, Stage.ASKED, None
         move.tries += 1
         if move.tries >= TRIES:
-            _drop(state, rank, f"{TRIES} targets in a row were lost while they were prepared")
+            _drop(state, rank, f"{TRIES} targets in a row were lost while preparing")
             return
     if target is None:
         _find_target(state, move, now_s)
@@ -318,7 +320,8 @@ def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
         move.stage, move.target_s, move.waits = Stage.LENDING, now_s, ""
         move.lent_in = state.newest.number
         state.say(
-            f"rank {rank}: worker {target.number} on {target.node} is prepared to take over from worker {move.source}"
+            f"rank {rank}: preparing worker {target.number} on {target.node} to take over from worker "
+            f"{move.source}"
         )
         state.actions.append(ServeMigration(worker=move.source, target=target.number))
 
@@ -328,7 +331,7 @@ def _usable(state: JobState, target: Worker) -> bool:
 
 
 def _find_target(state: JobState, move: Move, now_s: float) -> None:
-    """The best spare that is not another move's; else a new worker on a free slot; else say what is missing."""
+    """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
     claimed = state.moves.targets()
     candidates: Sequence[Worker] = [
         spare for spare in state.spares() if spare.number not in claimed and move.to in ("", spare.node)
@@ -339,12 +342,12 @@ def _find_target(state: JobState, move: Move, now_s: float) -> None:
         move.target = target_for(state, move.rank, candidates).number
         return
     wanting = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
-    leaving = reclaim(state, wanting, f"its spare is to take over rank {move.rank}", now_s, move.to)
+    leaving = reclaim(state, wanting, f"its spare is needed for rank {move.rank}", now_s, move.to)
     starting = [w for w in state.members.starting() if w.number not in claimed and move.to in ("", w.node)]
     slots = [slot for slot in state.free_slots() if move.to in ("", slot[0])]
-    slots.sort(key=state.fill.borrowed.__contains__)  # nobody is evicted in vain
+    slots.sort(key=state.fill.borrowed.__contains__)  # avoid evictions
     if leaving:
-        pass  # its spare is a candidate as soon as it has left
+        pass  # its spare becomes a candidate after the eviction
     elif starting:
         move.target = starting[0].number
     elif slots:
@@ -352,19 +355,24 @@ def _find_target(state: JobState, move: Move, now_s: float) -> None:
     waits = "a spare" + (f" on {move.to}" if move.to else "")
     if leaving:
         waits = say_leaving(leaving)
-    elif move.target is None and (machine := borrow(state, f"rank {move.rank} has nowhere to go", now_s)):
+    elif move.target is None and (
+        machine := borrow(state, f"there is no migration target for rank {move.rank}", now_s)
+    ):
         waits = machine
     elif move.target is not None:
         waits = f"worker {move.target} to start"
     if waits != move.waits:
         move.waits = waits
         state.say(
-            f"rank {move.rank}: its move waits for {waits}", "info" if move.target is not None else "warning"
+            f"rank {move.rank}: migration is waiting for {waits}",
+            "info" if move.target is not None else "warning",
         )
 
 
 def _beside_its_mates(state: JobState, move: Move, spares: Sequence[Worker]) -> Sequence[Worker]:
-    """The spares where the whole unit can go, or has begun to go; all of them where there is no such node."""
+    """Return the spares on nodes that already host, or have room for, the whole unit. Fall back to all
+    spares.
+    """
     mates = [one for one in state.moves.by_rank.values() if one.unit == move.unit]
     begun = {state.members.workers[one.target].node for one in mates if one.target is not None}
     missing = sum(one.target is None for one in mates)
@@ -374,7 +382,7 @@ def _beside_its_mates(state: JobState, move: Move, spares: Sequence[Worker]) -> 
 
 
 def _incomplete_units(state: JobState) -> set[str]:
-    """Units of which a move is still being prepared; with whole nodes as the unit, also those that wait."""
+    """Return the units with a migration still preparing or, when whole nodes move, still lacking a target."""
     whole = state.config.replace_unit == "node"
     return {
         move.unit
@@ -392,14 +400,14 @@ def _switch_timeout_s(state: JobState) -> float:
 
 
 def _switch(state: JobState, ready: Sequence[Move], now_s: float) -> None:
-    """Write the planned generation down and announce it ahead."""
+    """Persist the planned generation and announce it ahead of the switch."""
     newest = state.newest
     assert newest is not None
     targets = {move.rank: move.target for move in ready if move.target is not None}
     members = frozenset((*newest.ranks, *targets.values()))
     generation = planned_generation(newest, targets, store_node(state, members.__contains__))
     reason = "; ".join(
-        f"rank {move.rank} moves from worker {move.source} to worker {move.target} ({move.reason})"
+        f"rank {move.rank} migrates from worker {move.source} to worker {move.target} ({move.reason})"
         for move in ready
     )
     incident = state.open_incident("migration", reason, now_s, None, None)

@@ -1,7 +1,7 @@
-"""Which spare takes which rank, and whose agent keeps whose records: failures should not share their causes.
+"""Choose spares and backup nodes so that copies of the same state are in different failure domains.
 
-Failure domains come from the nodes' labels (`JobConfig.domains`, outermost first), the node itself is the
-innermost. Pure choices over what is known; nothing is announced here.
+Failure domains come from node labels (`JobConfig.domains`, outermost first). The node itself is the
+innermost.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from keepstep.core.state.job_state import JobState
     from keepstep.core.state.membership import Worker
 
-MOST_TWINS = 16  # of so many copies not all share a cause
+MOST_TWINS = 16  # with more replicas than this, assume that they span failure domains
 CANDIDATES = 32
 
 
 def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
-    """One spare for each vacant rank, in their order. `spares`: at least as many, the best first.
+    """Choose one spare for each vacant rank, in order. `spares` has at least as many, best first.
 
-    A spare whose node's link was found slow comes last. Else hot before warm; then far from the node that was lost,
-    then far from the rank's twins, then far from where the rank was played, then the oldest.
+    A rank's own migration target is preferred, and spares on slow links come last. Otherwise prefer hot to
+    warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
     """
     left = _together(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
@@ -41,7 +41,7 @@ def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> l
         best = min(
             left,
             key=lambda spare: (
-                claimed.get(spare.number) != rank,  # it is built as this very rank already
+                claimed.get(spare.number) != rank,  # already built for this rank
                 spare.number in claimed,
                 spare.node in state.links.slow,
                 spare.readiness != "hot",
@@ -56,7 +56,7 @@ def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> l
 
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
-    """The spare that a living rank moves to: hot before warm, then away from its node, then from its twins."""
+    """Choose a migration target: hot before warm, then far from the rank's node, then from its replicas."""
     twins = state.twins_of(rank)
     near = [node for twin in twins[:MOST_TWINS] if (node := state.node_of_rank(twin))]
     own = [state.node_of_rank(rank)]
@@ -73,9 +73,9 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
 
 
 def moved_along(state: JobState, gone: Sequence[int]) -> list[int]:
-    """With whole nodes as the unit: the living members on the nodes of those who are gone.
+    """Return the live members on the nodes of the lost ones, for replacing whole nodes.
 
-    None (and said) where a rank's only living copy would go with them, or spares are too few.
+    Log a warning and return none if that would discard a rank's only copy or there are too few spares.
     """
     workers, places = state.members.workers, state.places
     nodes = {workers[number].node for number in gone}
@@ -91,14 +91,14 @@ def moved_along(state: JobState, gone: Sequence[int]) -> list[int]:
     if alone:
         ranks = ", ".join(map(str, sorted(alone)))
         state.say(
-            f"{names} is not replaced as a whole: no other node is known to hold the state of ranks {ranks}",
+            f"cannot replace all of {names}: no other node is known to hold the state of ranks {ranks}",
             "warning",
         )
         return []
     if len(state.reserves()) < len(gone) + len(comrades):
         state.say(
-            f"{names} is not replaced as a whole: that takes {len(gone) + len(comrades)} spares, "
-            f"{len(state.reserves())} are there",
+            f"cannot replace all of {names}: {len(gone) + len(comrades)} spares are needed, "
+            f"{len(state.reserves())} are available",
             "warning",
         )
         return []
@@ -106,7 +106,7 @@ def moved_along(state: JobState, gone: Sequence[int]) -> list[int]:
 
 
 def _together(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
-    """The spares of one node, where one has enough of them: the fewest that do; else all."""
+    """Return the spares of the node with the fewest that suffice, or all spares if no node has enough."""
     by_node: dict[str, list[Worker]] = {}
     for spare in spares:
         by_node.setdefault(spare.node, []).append(spare)
@@ -118,12 +118,12 @@ def _together(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) 
 
 
 def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
-    """A node that will hold the store of a generation: one with a member, in order of names.
+    """Choose the node that hosts a generation's store: the first by name that has a member.
 
-    Never one that is silent or not connected, where there is another.
+    Suspect nodes are used only if there is no other.
     """
     names, suspected = state.members.by_name(), state.suspected
-    # One by one: the first is the answer mostly, of thousands.
+    # Iterate lazily, because the first of possibly thousands of nodes usually qualifies.
     for node in chain((n for n in names if n not in suspected), (n for n in names if n in suspected)):
         if any(is_member(worker.number) for worker in state.members.of_node(node)):
             return node
@@ -131,9 +131,9 @@ def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
 
 
 def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
-    """What is to be said of these ranks' places: twins that share a node. Empty when all is well.
+    """Return a warning for each of these ranks whose replicas all share its node.
 
-    With one node there is no other place: `run` says what that means, once.
+    A single-node job gets none, because `keepstep run` already warns about that.
     """
     lines: list[str] = []
     if len(state.nodes) < 2:
@@ -146,20 +146,20 @@ def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
         others = [twin for twin in twins if twin not in near]
         if near and not others:
             lines.append(
-                f"ranks {rank} and {', '.join(map(str, near))} hold the same state and all live on {own}"
+                f"ranks {rank} and {', '.join(map(str, near))} hold the same state and all run on {own}"
             )
     return lines
 
 
 def keepers(state: JobState) -> dict[str, str]:
-    """For each node with members the node whose agent keeps their records; none where there is no other.
+    """Map each node with members to its backup node, if another node is available.
 
-    Whoever has a keeper that still can be one keeps it. A new one is sought evenly, in another failure domain
-    where one is near in the order, among nodes that hold spares first (a replacement finds the records at
-    home). A few candidates are looked at for each: thousands of nodes take milliseconds.
+    Existing assignments are kept while they are valid. New ones balance the load and prefer other failure
+    domains and nodes with spares, where a replacement finds the state locally. Only a few candidates are
+    tried per node, so thousands of nodes take milliseconds.
     """
     names = state.member_nodes()
-    # After a controller's restart those with ranks are believed to live: their agents are on their way.
+    # After a controller restart, assume that nodes with ranks are alive and about to rejoin.
     back_soon = state.reach.peers(state.nodes).keys() & (state.absent & names)
     able = state.reach.connected(state.nodes) | back_soon
     if state.keepers.keys() != names or not able.issuperset(state.keepers.values()):
@@ -177,7 +177,7 @@ def _seek_keepers(
     spare_nodes = {spare.node for spare in state.spares()}
     order = sorted(sorted(able, key=natural), key=lambda name: name not in spare_nodes)
     load = Counter(found.values())
-    # Neighbours in the order share a rack: the search begins on the other side.
+    # Nodes with adjacent names tend to share a rack, so start the search halfway around.
     for at, name in enumerate(names, start=len(order) // 2):
         own = domain_of(state.nodes.get(name), levels)
         best: tuple[int, int, str] | None = None

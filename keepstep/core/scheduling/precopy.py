@@ -8,7 +8,7 @@ NCCL_SETUP_S = 1.0
 
 
 def reason_to_skip(*, state_bytes: int, gradient_bytes: int, window_s: float, nccl: bool) -> str:
-    """Why a pre-copy would be wasted, or "" to try one. `window_s` is how long the state stays unchanged."""
+    """Return why a pre-copy would be wasted, or "" to try one. `window_s` is how long the state is unchanged."""
     if state_bytes / STAGED_BYTES_PER_S > window_s:
         return f"{state_bytes / 1e6:.0f} MB of GPU state cannot be copied within one step"
     # Even after a pre-copy, the job waits while the last step's gradients are staged.

@@ -1,8 +1,8 @@
-"""Machines that run somebody's low-priority job: brought in when a rank has nowhere else to go, given back later.
+"""Preempt a machine from a low-priority job when a rank has nowhere else to run, and return it later.
 
-Three steps, each written down before it is done: a lender is asked which machine it would give, the job there (if it
-is not idle) is sent back and an agent started in its place, and when that agent is gone the job may run again. What
-a step comes to is an event. One machine at a time; a lender that had none is asked again after a while.
+There are three steps, each persisted before it is executed and answered by an event: find a machine; requeue
+its job, if any, and start an agent there; release the job when that agent is gone. One machine is acquired at
+a time. If none is available, the scheduler is asked again later.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from keepstep.core.state.nodes import UNDATED
 if TYPE_CHECKING:
     from keepstep.core.state.job_state import JobState
 
-JOIN_LIMIT_S = 120.0  # from the order to take a machine until its agent must have joined
+JOIN_LIMIT_S = 120.0  # time for the agent to join after a preemption is requested
 ASK_AGAIN_S = 30.0
 
 
 class BorrowStage(enum.StrEnum):
-    """How far one borrowing is."""
+    """The progress of one preemption."""
 
     ASKED = "asked"
-    TAKING = "taking"  # the job there is being sent back, an agent is to start
+    TAKING = "taking"  # its job is being requeued and an agent is starting
     HERE = "here"
-    RETURNING = "returning"  # also: what was taken perhaps, and is given back in any case
+    RETURNING = "returning"  # also used if it is unknown whether the machine was taken
     OVER = "over"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Borrowing:
-    """One machine. `lent_job`: the job that was sent back ("": none was there); `agent_job`: the agent's own."""
+    """One preempted machine. `lent_job` is the requeued job (empty if idle), and `agent_job` runs the agent."""
 
     number: int
     stage: BorrowStage
@@ -65,13 +65,13 @@ class Borrowing:
 
 @dataclass(slots=True)
 class BorrowBook:
-    """All borrowings, by number."""
+    """All preemptions, by number."""
 
     all: dict[int, Borrowing] = field(default_factory=dict)
     ask_at_s: float = UNDATED
 
     def recall(self, body: Mapping[str, Any]) -> None:
-        """As the ledger has it."""
+        """Restore a preemption from its ledger entry."""
         number = int(body["number"])
         self.all[number] = Borrowing(
             number=number,
@@ -84,13 +84,13 @@ class BorrowBook:
         )
 
     def coming(self) -> Borrowing | None:
-        """The one that is on its way."""
+        """Return the preemption in progress, if any."""
         on_its_way = (BorrowStage.ASKED, BorrowStage.TAKING)
         return next((one for one in self.all.values() if one.stage in on_its_way), None)
 
 
 def borrow(state: JobState, why: str, now_s: float) -> str:
-    """Have a machine brought in, where there is a lender. What can be waited for, in words; "" for nothing."""
+    """Request a machine if preemption is enabled. Return a description of what to wait for, or ""."""
     if not state.config.borrows:
         return ""
     if (coming := state.borrowing.coming()) is None:
@@ -99,13 +99,13 @@ def borrow(state: JobState, why: str, now_s: float) -> str:
         state.borrowing.ask_at_s = UNDATED
         coming = Borrowing(number=len(state.borrowing.all) + 1, stage=BorrowStage.ASKED, why=why)
         _note(state, coming, now_s)
-        state.say(f"a machine is borrowed: {why}", "warning")
+        state.say(f"looking for a machine to preempt: {why}", "warning")
         state.actions.append(FindPreemptible(number=coming.number))
-    return f"{coming.machine or 'a machine'} to be borrowed"
+    return f"{coming.machine or 'a machine'} to be preempted"
 
 
 def lender_answered(state: JobState, event: PreemptionEvent, now_s: float) -> None:
-    """What a step came to."""
+    """Handle the result of one preemption step."""
     match event:
         case PreemptibleFound():
             _found(state, event, now_s)
@@ -122,14 +122,14 @@ def _found(state: JobState, event: PreemptibleFound, now_s: float) -> None:
     if not event.machine:
         state.borrowing.ask_at_s = now_s + ASK_AGAIN_S
         _note(state, replace(one, stage=BorrowStage.OVER, detail=event.detail), now_s)
-        state.say(f"no machine can be borrowed: {event.detail}", "warning")
+        state.say(f"no machine can be preempted: {event.detail}", "warning")
         return
     one = replace(one, stage=BorrowStage.TAKING, machine=event.machine, lent_job=event.job)
     _note(state, one, now_s)
     if one.lent_job:
-        state.say(f"job {one.lent_job} is sent back, and {one.machine} is borrowed from it")
+        state.say(f"preempting {one.machine} and requeuing its job {one.lent_job}")
     else:
-        state.say(f"{one.machine} is idle, and is borrowed")
+        state.say(f"acquiring the idle machine {one.machine}")
     state.actions.append(
         PreemptMachine(number=one.number, machine=one.machine, lent_job=one.lent_job, node=one.node)
     )
@@ -145,19 +145,19 @@ def _taken(state: JobState, event: MachinePreempted, now_s: float) -> None:
         _give_back(state, one, event.detail, now_s)
         return
     _note(state, one, now_s)
-    state.say(f"agent {one.node} is started on {one.machine} after {event.seconds:.1f} s")
+    state.say(f"started agent {one.node} on {one.machine} after {event.seconds:.1f} s")
 
 
 def _returned(state: JobState, event: MachineReturned, now_s: float) -> None:
     one = state.borrowing.all.get(event.number)
     if one is not None and one.stage is BorrowStage.RETURNING:
         _note(state, replace(one, stage=BorrowStage.OVER, detail=event.detail), now_s)
-        what = f"job {one.lent_job} was not released" if one.lent_job else f"{one.machine} was not given back"
+        what = f"job {one.lent_job} was not released" if one.lent_job else f"{one.machine} was not returned"
         if event.detail:
-            state.say(f"{what}, somebody must do it: {event.detail}", "error")
+            state.say(f"{what} and needs manual action: {event.detail}", "error")
         else:
             then = f": job {one.lent_job} may run again" if one.lent_job else ""
-            state.say(f"{one.machine} is given back{then}")
+            state.say(f"returned {one.machine}{then}")
 
 
 def node_is_here(state: JobState, node: str, now_s: float) -> None:
@@ -168,14 +168,14 @@ def node_is_here(state: JobState, node: str, now_s: float) -> None:
 
 
 def node_is_gone(state: JobState, node: str, now_s: float) -> None:
-    """Its agent has left for good: whoever lent the machine gets it back."""
+    """Return a preempted machine whose agent is permanently gone."""
     for one in list(state.borrowing.all.values()):
         if one.node == node and one.stage is BorrowStage.HERE:
             _give_back(state, one, "its agent is gone", now_s)
 
 
 def pursue_borrowing(state: JobState, now_s: float) -> None:
-    """An agent that does not come is given up, and after a controller's restart what was under way is."""
+    """Time out agents that do not join, and clean up steps that a controller restart interrupted."""
     for one in list(state.borrowing.all.values()):
         if one.stage is BorrowStage.ASKED and one.since_s == UNDATED:
             _note(state, replace(one, stage=BorrowStage.OVER, detail="the controller was restarted"), now_s)
@@ -189,7 +189,7 @@ def pursue_borrowing(state: JobState, now_s: float) -> None:
 
 
 def to_give_back(state: JobState) -> list[ReturnMachine]:
-    """What the job still has of others when it ends."""
+    """Return the actions that release all machines still held when the job ends."""
     held = (BorrowStage.TAKING, BorrowStage.HERE, BorrowStage.RETURNING)
     return [
         ReturnMachine(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job)
@@ -199,7 +199,7 @@ def to_give_back(state: JobState) -> list[ReturnMachine]:
 
 
 def borrow_marks(state: JobState, now_s: float) -> list[float | None]:
-    """When `pursue_borrowing` has something to do, and when a lender may be asked again."""
+    """Return the deadlines for agents to join and for asking the scheduler again."""
     book = state.borrowing
     again = [book.ask_at_s] if book.ask_at_s > now_s else []
     return [*again, *(_join_by_s(one) for one in book.all.values() if one.stage is BorrowStage.TAKING)]
@@ -211,7 +211,7 @@ def _join_by_s(one: Borrowing) -> float | None:
 
 def _give_back(state: JobState, one: Borrowing, why: str, now_s: float) -> None:
     _note(state, replace(one, stage=BorrowStage.RETURNING, detail=why), now_s)
-    state.say(f"{one.machine} is given back: {why}")
+    state.say(f"returning {one.machine}: {why}")
     state.actions.append(ReturnMachine(number=one.number, lent_job=one.lent_job, agent_job=one.agent_job))
 
 

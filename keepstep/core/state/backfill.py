@@ -1,7 +1,4 @@
-"""What is known of fill jobs: which are queued, which run on whose slot, which were told to leave it.
-
-Values only; the rules stand in `fill`.
-"""
+"""State of backfill jobs. The rules are in `keepstep.core.scheduling.backfill`."""
 
 from __future__ import annotations
 
@@ -12,23 +9,23 @@ from typing import Any
 from keepstep.core.state.nodes import UNDATED
 
 MOST_WAITING = 1000  # in the queue
-KEPT_ENDED = 100  # of those that are over, for `keepstep fill list`
+KEPT_ENDED = 100  # finished jobs kept for `keepstep fill list`
 
 
 class FillStage(enum.StrEnum):
-    """Where a fill job is."""
+    """The lifecycle stage of a backfill job."""
 
     QUEUED = "queued"
     RUNNING = "running"
-    LEAVING = "leaving"  # told to end: its slot is needed, or somebody removed it
-    DONE = "done"  # it ended by itself with status 0
+    LEAVING = "leaving"  # told to stop, because its slot is needed or it was removed
+    DONE = "done"  # exited on its own with status 0
     FAILED = "failed"
     REMOVED = "removed"
 
 
 @dataclass(slots=True, kw_only=True)
 class FillJob:
-    """One command in the queue. `runs`: how often it was started; `evicted`: how often it had to leave."""
+    """One queued command. `runs` counts its starts and `evicted` its evictions."""
 
     number: int
     command: tuple[str, ...]
@@ -42,7 +39,7 @@ class FillJob:
     evicted: int = 0
     status: int | None = None
     detail: str = ""
-    removed: bool = False  # whoever is leaving will not come back
+    removed: bool = False  # do not requeue it when it stops
     leaving_since_s: float = UNDATED
 
     @property
@@ -54,7 +51,7 @@ class FillJob:
         return self.stage in (FillStage.RUNNING, FillStage.LEAVING)
 
     def body(self) -> dict[str, Any]:
-        """What the ledger keeps and `status` shows, as JSON takes it."""
+        """Return the JSON form used by the ledger and `status`."""
         return {
             "fill": self.number,
             "command": list(self.command),
@@ -73,7 +70,7 @@ class FillJob:
 
 
 def fill_from_body(body: dict[str, Any]) -> FillJob:
-    """As the ledger has it. Raises KeyError, TypeError or ValueError for anything else."""
+    """Parse a ledger entry. Raises KeyError, TypeError or ValueError if it is malformed."""
     return FillJob(
         number=int(body["fill"]),
         command=tuple(str(word) for word in body["command"]),
@@ -93,7 +90,7 @@ def fill_from_body(body: dict[str, Any]) -> FillJob:
 
 @dataclass(slots=True)
 class FillBook:
-    """All fill jobs of a job, by number. `version` changes whenever a slot is borrowed or given back."""
+    """All backfill jobs, by number. `version` changes whenever a slot is taken or freed."""
 
     jobs: dict[int, FillJob] = field(default_factory=dict)
     next_number: int = 1
@@ -101,7 +98,7 @@ class FillBook:
     _borrowed: tuple[int, dict[tuple[str, int], FillJob]] = (-1, {})
 
     def keep(self, job: FillJob) -> None:
-        """Note it, new or changed; those that ended long ago are forgotten."""
+        """Store a new or changed job, and drop the oldest finished ones."""
         self.jobs[job.number] = job
         self.next_number = max(self.next_number, job.number + 1)
         self.version += 1
@@ -111,13 +108,13 @@ class FillBook:
 
     @property
     def borrowed(self) -> dict[tuple[str, int], FillJob]:
-        """(node, slot) -> the fill job whose processes are there."""
+        """Map of (node, slot) to the backfill job that occupies it."""
         if self._borrowed[0] != self.version:
             self._borrowed = (self.version, {job.place: job for job in self.jobs.values() if job.on_slot})
         return self._borrowed[1]
 
     def queued(self) -> list[FillJob]:
-        """Those that wait for a slot, the next one first."""
+        """Return the queued jobs in start order."""
         waiting = [job for job in self.jobs.values() if self._waits(job)]
         return sorted(waiting, key=lambda job: (-job.priority, job.number))
 

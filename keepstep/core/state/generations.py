@@ -1,6 +1,6 @@
-"""Which map follows from which: pure functions over the ledger's generations.
+"""Pure functions that derive one generation from another.
 
-Fencing is not stored anywhere: who was once a member and is no longer one never comes back.
+Fencing is implicit: a worker that has left the membership never rejoins it.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Any
 
 from keepstep.core.types import Generation
 
-# Of tens of thousands of ranks one or two change: whole stretches are compared before single ranks.
+# Only one or two of tens of thousands of ranks change, so compare whole chunks before single ranks.
 STRETCH = 256
 
 
 def fresh_generation(generations: Sequence[Generation], workers: Sequence[int], store: str) -> Generation:
-    """Every rank starts at the script's first line, played by `workers` in order of rank."""
+    """Return a generation in which `workers`, in rank order, start from the top of the script."""
     return Generation(number=len(generations), ranks=tuple(workers), fresh=True, store=store)
 
 
 def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
-    """Which ranks they play, in order. `ranks`: who plays each."""
+    """Return the ranks that `workers` run, in order. `ranks` lists the worker of each rank."""
     wanted, found = frozenset(workers), list[int]()
     for start in range(0, len(ranks) if wanted else 0, STRETCH):
         some = ranks[start : start + STRETCH]
@@ -32,7 +32,7 @@ def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
 
 
 def changed_ranks(before: Sequence[int | None], after: Sequence[int]) -> list[int]:
-    """The ranks that another worker plays afterwards; both maps are of one world."""
+    """Return the ranks whose worker differs between two assignments of the same size."""
     found = list[int]()
     for start in range(0, len(after), STRETCH):
         old, new = before[start : start + STRETCH], after[start : start + STRETCH]
@@ -42,7 +42,7 @@ def changed_ranks(before: Sequence[int | None], after: Sequence[int]) -> list[in
 
 
 def vacant_ranks(newest: Generation, gone: Collection[int], retired: Collection[int] = ()) -> tuple[int, ...]:
-    """The ranks whose player is gone and that no live donor can take back."""
+    """Return the ranks whose worker is gone and that no live donor can take back."""
     back = {rank for donor, rank in newest.donors.items() if donor not in gone and donor not in retired}
     return tuple(rank for rank in ranks_of(gone, newest.ranks) if rank not in back)
 
@@ -54,10 +54,7 @@ def succeeding_generation(
     store: str,
     retired: Collection[int] = (),
 ) -> Generation:
-    """The next map without those who are gone: a live donor takes its rank back, else a spare does.
-
-    Raises ValueError when there are fewer spares than vacant ranks.
-    """
+    """Return the next generation, with each lost worker replaced by its rank's live donor or else by a spare."""
     gone = frozenset(gone)
     donors = {d: rank for d, rank in newest.donors.items() if d not in gone and d not in retired}
     waiting = list(spares)
@@ -75,14 +72,14 @@ def succeeding_generation(
 
 
 def planned_generation(newest: Generation, targets: Mapping[int, int], store: str) -> Generation:
-    """`targets`: rank -> who takes it over; its player stays a member, as a donor, until the target is ready."""
+    """Return a migration's generation. `targets` maps ranks to new workers, and the old ones become donors."""
     ranks = tuple(targets.get(rank, worker) for rank, worker in enumerate(newest.ranks))
     donors = {newest.ranks[rank]: rank for rank in sorted(targets)}
     return Generation(number=newest.number + 1, ranks=ranks, donors=donors, planned=True, store=store)
 
 
 def generation_to_body(generation: Generation) -> dict[str, Any]:
-    """What the ledger keeps of a generation, as JSON takes it."""
+    """Return the JSON form of a generation for the ledger."""
     return {
         "number": generation.number,
         "ranks": list(generation.ranks),
@@ -94,7 +91,7 @@ def generation_to_body(generation: Generation) -> dict[str, Any]:
 
 
 def generation_from_body(body: Mapping[str, Any]) -> Generation:
-    """The generation that `generation_to_body` wrote."""
+    """Invert `generation_to_body`."""
     return Generation(
         number=int(body["number"]),
         ranks=tuple(int(worker) for worker in body["ranks"]),

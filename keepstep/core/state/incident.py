@@ -1,11 +1,4 @@
-"""One failure from its first evidence to the resumption, with what it cost.
-
-It counts and words; it decides nothing.
-
-How long each member took to come back from a failure. Tens of thousands tell it at once, and a few are asked about.
-
-So what was told is kept as it came, and put together for those few only.
-"""
+"""The record of one failure, from first evidence until training resumes, with its timings and cost."""
 
 from __future__ import annotations
 
@@ -20,9 +13,13 @@ from keepstep.core.types import Course, Generation
 
 @dataclass(slots=True)
 class MemberTimes:
-    """Of one recovery. Moments are seconds since its generation was announced, and never go back."""
+    """Per-member timings of one recovery, in seconds since its generation was announced.
 
-    _told: dict[int, None] = field(default_factory=dict)  # in the order in which they were first heard
+    Tens of thousands of members report at once and only a few are queried, so reports are stored as they
+    arrive and merged on demand. Times never decrease.
+    """
+
+    _told: dict[int, None] = field(default_factory=dict)  # in order of first report
     _verdicts: list[tuple[Collection[int], Mapping[int, float], Mapping[int, float], float]] = field(
         default_factory=list
     )
@@ -36,28 +33,28 @@ class MemberTimes:
         vote_s: Mapping[int, float],
         at_s: float,
     ) -> None:
-        """`workers`: those of the two maps that count."""
+        """Record vote timings. Only the entries for `workers` in the two mappings are used."""
         self._told.update(dict.fromkeys(workers))
         self._verdicts.append((set(workers), connect_s, vote_s, at_s))
 
     def received(self, worker: int, facts: dict[str, Any]) -> None:
-        """A replacement has its state."""
+        """Record that a replacement has received its state."""
         self._told[worker] = None
         self._received.setdefault(worker, {}).update(facts)
 
     def resumed(self, ranks: Mapping[int, int], at_s: float) -> None:
-        """Worker -> rank."""
+        """Record that members have resumed. `ranks` maps workers to ranks."""
         self._told.update(dict.fromkeys(ranks))
         self._resumed.append((ranks, at_s))
 
     def slowest(self, count: int) -> list[dict[str, Any]]:
-        """So many members: who received state, then who took longest to resume, with all that they told."""
+        """Return the timings of `count` members: those that received state first, then the slowest to resume."""
         last, since_s = dict[int, float](), 0.0
         for ranks, at_s in reversed(self._resumed):
             if len(last) >= count and at_s < since_s and last.keys() >= self._received.keys():
                 break
             since_s = at_s
-            for worker in ranks:  # in place: thousands may have resumed one by one at the same moment
+            for worker in ranks:  # in place: thousands may have resumed separately at the same time
                 last.setdefault(worker, at_s)
         asked = self._received.keys() | last.keys() if len(last) >= count else self._told.keys()
         found = heapq.nlargest(
@@ -80,8 +77,8 @@ class MemberTimes:
 
 
 CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration")
-WITHOUT_LOSS = ("complaint", "migration")  # every rank still has its player
-KEPT_MEMBERS = 16  # members whose own times are kept: who received state, then the slowest
+WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
+KEPT_MEMBERS = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",
     "moved",
@@ -97,10 +94,13 @@ RESOLUTIONS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Victim:
-    """A member that was lost, and why; `reason` is a whole sentence for the human.
+    """A lost member. `reason` is a complete sentence for the user.
 
-    `status`: of its process, as in subprocess; None: it was given up before it ended, or nobody saw it end.
-    `lost_s`: the first trace of it, of the caller's clock; None: nothing happened to it, or nobody knows.
+    Attributes:
+        status: Exit status as in `subprocess`. None if it was declared lost while running or its exit was not
+            seen.
+        lost_s: Time of the first evidence on the caller's clock. None if it did not fail or the time is
+            unknown.
     """
 
     worker: int
@@ -115,7 +115,10 @@ class Victim:
 
 @dataclass(slots=True, kw_only=True)
 class Incident:
-    """Times are of the caller's clock, in seconds; phases last from one mark to the next."""
+    """One failure or migration. Times are in seconds on the caller's clock.
+
+    The cause "complaint" is a failure report with no known death, and `verdict` explains the recovery plan.
+    """
 
     number: int
     cause: str
@@ -135,19 +138,21 @@ class Incident:
     transfer_bytes: int = 0
     received: set[tuple[int, int]] = field(
         default_factory=set
-    )  # (generation, worker): told again it counts once
+    )  # (generation, worker), so that a repeated report counts once
     target: int | None = None
     verdict: str = ""
     steps_lost: int = 0
     steps_recomputed: int = 0
     bit_exact: bool = True
     inexact_reason: str = ""
-    would: dict[str, Any] = field(default_factory=dict)  # mode observe: what was not done
-    published_then: int | None = None  # what all ranks held when the first of them had come back
+    would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
+    published_then: int | None = None  # `published` when progress was first checked
     members: MemberTimes = field(default_factory=MemberTimes)
 
     def lose(self, victim: Victim, *, played: bool) -> None:
-        """A member more was lost. Once one is that `played` its rank, a planned move or a complaint is its death's."""
+        """Add a victim. If it was running a rank, its failure supersedes a migration or failure report as the
+        cause.
+        """
         if any(known.worker == victim.worker for known in self.victims):
             return
         if played and self.cause in WITHOUT_LOSS:
@@ -157,7 +162,7 @@ class Incident:
             self.victims.append(victim)
 
     def decide(self, generation: Generation, replacements: Mapping[int, int], now_s: float) -> None:
-        """A generation was announced for it; what an earlier one had measured is part of deciding now."""
+        """Record a new generation. Time spent in earlier generations now counts toward the decide phase."""
         self.generations.append(generation.number)
         self.replacements.update(replacements)
         self.announced_s = now_s
@@ -169,7 +174,7 @@ class Incident:
             self.resolution = calm if self.cause in WITHOUT_LOSS else "rebuilt"
 
     def learn_verdict(self, event: NodeRecoveryPlanned, workers: Sequence[int], now_s: float) -> None:
-        """`workers`: those of the event that count, at least one."""
+        """Record a recovery plan. `workers` are the event's valid members, at least one."""
         self.connect_s = max(self.connect_s, *map(event.connected_s.__getitem__, workers))
         self.vote_s = max(self.vote_s, *(event.voted_s.get(worker, 0.0) for worker in workers))
         self.members.voted(workers, event.connected_s, event.voted_s, self._since_announced(now_s))
@@ -192,11 +197,11 @@ class Incident:
         self.bit_exact, self.inexact_reason = False, self.inexact_reason or reason
 
     def learn_resumed(self, ranks: Mapping[int, int], now_s: float) -> None:
-        """Members are back in their steps: worker -> rank."""
+        """Record that members have resumed. `ranks` maps workers to ranks."""
         self.members.resumed(ranks, self._since_announced(now_s))
 
     def _since_announced(self, now_s: float) -> float:
-        """When something was heard of a member, counted from the announcement."""
+        """Return the seconds since the generation was announced."""
         return 0.0 if self.announced_s is None else now_s - self.announced_s
 
     def close(self, now_s: float, resolution: str | None = None) -> None:
@@ -206,10 +211,10 @@ class Incident:
             self.bit_exact = False
 
     def phases_s(self) -> dict[str, float]:
-        """Seconds of each phase; together they make the whole time once the incident is closed.
+        """Return the seconds spent in each phase. For a closed incident they add up to the total.
 
-        Connect, vote and transfer are each the slowest member's. They need not be one member's, and of a planned
-        move they began before the switch: what would reach beyond the end is cut.
+        Connect, vote and transfer are each the maximum over all members. The maxima may come from different
+        members, and a migration begins them before the switch, so they are clipped to the total.
         """
         detect = max(0.0, self.opened_s - self.first_evidence_s)
         decide = 0.0 if self.announced_s is None else self.announced_s - self.opened_s
@@ -223,11 +228,11 @@ class Incident:
         return {"detect": detect, "decide": decide, **told, "resume": left}
 
     def total_s(self) -> float | None:
-        """From the first evidence to the resumption; None while it is open."""
+        """Return the seconds from first evidence until training resumed, or None while the incident is open."""
         return None if self.closed_s is None else self.closed_s - min(self.opened_s, self.first_evidence_s)
 
     def body(self) -> dict[str, Any]:
-        """What the ledger keeps and commands show, as JSON takes it."""
+        """Return the JSON form used by the ledger and the CLI."""
         first = self.victims[0] if self.victims else None
         return {
             "number": self.number,
@@ -271,9 +276,9 @@ class Incident:
 
 
 def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> Incident:
-    """An open incident, as `Incident.body` told it. `clock_shift_s`: this clock less the one that it was dated by.
+    """Restore an open incident from `Incident.body`. `clock_shift_s` is this clock minus the writer's clock.
 
-    What its members had reported of the recovery under way they say again.
+    Timings of the current recovery are not restored, because members report them again.
     """
     opened_s = float(body["opened_s"]) + clock_shift_s
     generations = [int(number) for number in body["generations"]]

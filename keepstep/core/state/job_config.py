@@ -1,4 +1,4 @@
-"""What the user settles about a job before it starts; checked when built, frozen afterwards."""
+"""The immutable configuration of a job."""
 
 from __future__ import annotations
 
@@ -10,35 +10,39 @@ from keepstep.core.policy.rules import Policy
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobConfig:
-    """The job's numbers. Raises ValueError, naming the field, when one makes no sense.
+    """Limits and timeouts of one job. Raises ValueError, naming the field, for an invalid value.
 
-    `max_restarts`: how often a worker is started for want of a spare, world restarts included, without a long healthy
-    stretch in between (`restarts`). `default_restart_budget`: the user set no limit, so only crash loops are bounded.
-    `expects_init`: the script is known to contain a `keepstep.init()` call; otherwise spares wait until a rank makes one.
-    `spare_timeout_s`: how long a vacant rank waits for a worker before the job ends with code 75.
-    `complaint_grace_s`: how long a death may still explain a failed collective. `gather_s`: how long
-    deaths are gathered into one generation. `refill_delay_s`: after a resumption, before new spares
-    are started. `setup_steps`: published steps from which on a rank is replaced and not the world.
-    `agent_wait_s`: how long an agent may take to come back after a controller's restart.
-    `finish_grace_s`: after the first rank has finished, until the others are released.
-    `observe`: decide and say, but touch nothing. `nodes`: how many (those for spares not
-    counted) must have joined before the world starts; `ranks_per_node`: how many ranks one of them plays at
-    first, its further slots being for spares (0: as many as it has slots). `domains`: labels that name failure domains, outermost first. `replace_unit`: "rank", or "node"
-    when all ranks of a node move together.
-
-    Node loss: `node_grace_s` between an unexplained complaint and giving up a node whose agent's
-    connection broke; `node_stalled_s`: how long a recovery waits for ranks whose agent is gone, where
-    spares could take their place; `suspect_hold_s`: how long a complaint waits for a suspect node's case;
-    `probe_timeout_s`: how long another node may try to reach it (`probe_slack_s`: and answer).
-
-    `switch_timeout_s`: how long a planned switch may wait for its step; then all enter it at once.
-    `scale_switch_timeout`: extend it for long steps and large state.
-
-    `policy`: what is done about health signals. `borrows`: there is a lender of machines.
-
-    Spares: `spare_check_s`: how often a parked one proves itself (0: only before it parks);
-    `spare_check_timeout_s`: how long it may take. `least_link_bytes_per_s`: below it a spare's node is too slow.
-    `spare_memory_bytes`: what a hot spare may hold (0: no limit).
+    Attributes:
+        max_restarts: Workers that may be started for lack of a spare, including restarts of all ranks,
+            between periods of healthy training. See `restarts`.
+        default_restart_budget: The user set no limit, so only crash loops are bounded.
+        expects_init: The script is known to call `keepstep.init()`. Otherwise spares start after a rank calls
+            it.
+        spare_timeout_s: How long a vacant rank waits for a worker before the job exits with code 75.
+        complaint_grace_s: How long to wait for a worker death that would explain a failure report.
+        gather_s: How long to collect deaths into one generation.
+        refill_delay_s: Delay between resuming training and starting new spares.
+        agent_wait_s: How long an agent may take to reconnect, for example after a controller restart.
+        finish_grace_s: Delay between the first rank finishing and releasing the others.
+        setup_steps: Published steps after which a failure replaces one rank instead of restarting all.
+        spare_check_s: Interval between an idle spare's self-tests; 0 runs only the initial one.
+        spare_check_timeout_s: Time limit of a self-test.
+        least_link_bytes_per_s: Minimum bandwidth of a spare's node.
+        spare_memory_bytes: Memory limit of a hot spare; 0 means no limit.
+        observe: Log decisions without acting on them.
+        nodes: Nodes that must join before the job starts, not counting spare-only nodes.
+        ranks_per_node: Initial ranks on each node, whose other slots hold spares; 0 uses all slots.
+        domains: Labels that define failure domains, outermost first.
+        replace_unit: "rank", or "node" to move all ranks of a node together.
+        node_grace_s: Delay between an unexplained failure report and declaring a disconnected node lost.
+        node_stalled_s: How long a recovery waits for replaceable ranks whose agent is gone.
+        suspect_hold_s: How long a failure report is held while a suspect node is investigated.
+        probe_timeout_s: Connection timeout for probing a node.
+        probe_slack_s: Additional time allowed for the probe's result to arrive.
+        switch_timeout_s: How long a planned switch may wait for its step before it is forced.
+        scale_switch_timeout: Extend that timeout for long steps and large state.
+        borrows: Machines can be preempted from a scheduler.
+        policy: The health policy.
     """
 
     world_size: int

@@ -1,6 +1,6 @@
-"""What the controller knows at one moment, and the small moves that change it and say so.
+"""The controller's mutable state, with basic operations that update it and queue actions.
 
-The rules that decide stand in `recovery`; the events that bring facts are taken in `job`.
+Events are applied in `keepstep.core.job` and decisions are made in `keepstep.core.recovery`.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from keepstep.core.types import Generation
 
 @dataclass(slots=True, kw_only=True)
 class Complaint:
-    """The first complaint about the newest generation; decided on at `until_s`.
+    """The first failure report for the newest generation, to be acted on at `until_s`.
 
-    `failed_s`: when it failed, which is long before it was `seen_s` if no controller was there to hear of it.
+    `failed_s` is when the failure happened. It can be long before `seen_s` if the controller was down.
     """
 
     worker: int
@@ -48,7 +48,7 @@ class Complaint:
 
 @dataclass(slots=True, kw_only=True)
 class Waiting:
-    """What is waited for, since when; said again at `next_say_s`, given up at `until_s`."""
+    """Something that the job is waiting for. It is logged again at `next_say_s` and times out at `until_s`."""
 
     what: str
     since_s: float
@@ -59,9 +59,9 @@ class Waiting:
 
 @dataclass(slots=True, kw_only=True)
 class Ending:
-    """The job will end with `exit_code`, at the latest at `until_s`.
+    """A pending exit with `exit_code`, no later than `until_s`.
 
-    `awaits`: the worker whose exit status is the job's. None: until nobody's end is awaited. `by`: see `JobState.end`.
+    `awaits` is the worker whose exit status becomes the job's, if any. For `by`, see `JobState.end`.
     """
 
     exit_code: int
@@ -73,7 +73,7 @@ class Ending:
 
 @dataclass(slots=True, kw_only=True)
 class JobState:
-    """Facts and marks of time; `actions` collects what the present step wants done."""
+    """Everything that the controller knows. `actions` collects the output of the current step."""
 
     config: JobConfig
     members: Membership = field(default_factory=Membership)
@@ -81,10 +81,10 @@ class JobState:
     fingerprints: FingerprintBook = field(default_factory=FingerprintBook)
     actions: list[Action] = field(default_factory=list)
     begun: bool = False
-    # None of the generations counts: the world is to be started from the script's first line.
+    # No generation is in effect, and all ranks must start from the top of the script.
     restarting: bool = True
     published: int = 0
-    # In a restarted controller: what all ranks held before the newest generation, as far as it was known then.
+    # After a controller restart: `published` as recorded when the newest generation was announced.
     published_before: int | None = None
     setup_over: bool = False
     incident: Incident | None = None
@@ -97,34 +97,34 @@ class JobState:
     refill_at_s: float | None = None
     restarts: Restarts = field(default_factory=Restarts)
     start_failures: int = 0
-    rehearsal_failures: int = 0  # since a spare was hot
+    rehearsal_failures: int = 0  # since a spare last became hot
     same_map_streak: int = 0
     same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
     last_exit_code: int = 1
     finishing: bool = False
-    judged: int = -1  # the generation whose verdict is known
-    final_step: int = 0  # how many steps there were; 0 while unknown
-    # Rank -> who died playing it with all steps done, when those whom a replacement needs had left or did leave.
+    judged: int = -1  # the newest generation whose recovery plan is known
+    final_step: int = 0  # total number of steps; 0 while unknown
+    # Rank -> worker that died after the last step and cannot be replaced, because its peers have exited.
     cut_short: dict[int, int] = field(default_factory=dict)
     release_at_s: float | None = None
     status_until_s: float | None = None
     ending: Ending | None = None
     stopping: Ending | None = None
     over: EndJob | None = None
-    absent: set[str] = field(default_factory=set)  # nodes that an earlier controller knew
+    absent: set[str] = field(default_factory=set)  # nodes yet to rejoin a restarted controller
     absent_until_s: float | None = None
     ledger_lost: bool = False
-    awaited: set[int] = field(default_factory=set)  # stopped workers that hold the last copy of something
+    awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
     spare_marks: dict[int, SpareMark] = field(default_factory=dict)
     links: LinkBook = field(default_factory=LinkBook)
     telling: Telling = field(default_factory=Telling)
     replicas: ReplicaBook = field(default_factory=lambda: ReplicaBook(0))
     nodes: dict[str, NodeFacts] = field(default_factory=dict)
     reach: Reach = field(default_factory=Reach)
-    looked_s: float = 0.0  # when the suspects were last looked at
-    watch_due_s: float | None = None  # when the suspects were to be looked at again
+    looked_s: float = 0.0  # when suspect nodes were last checked
+    watch_due_s: float | None = None  # when their next check was due
     suspected: set[str] = field(default_factory=set)
-    keepers: dict[str, str] = field(default_factory=dict)  # node -> the node that keeps its records
+    keepers: dict[str, str] = field(default_factory=dict)  # node -> its backup node
     shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
     ever: set[int] = field(default_factory=set)  # members of any generation so far
     _map: tuple[Generation | None, dict[int, int]] = (None, {})
@@ -133,36 +133,36 @@ class JobState:
     _players: NodePlayers = field(default_factory=NodePlayers)
     _spares: tuple[object, list[Worker]] = (None, [])
     _twins: tuple[int, dict[str, list[int]]] = (-1, {})
-    unkept: dict[int, str] = field(default_factory=dict)  # worker -> why its records are not held elsewhere
-    self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> check that fails -> why
+    unkept: dict[int, str] = field(default_factory=dict)  # worker -> why it has no backup
+    self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> failed check -> reason
     twins_differ: str = ""
     comparisons: ComparisonState = field(default_factory=ComparisonState)
     moves: Moves = field(default_factory=Moves)
     fill: FillBook = field(default_factory=FillBook)
     borrowing: BorrowBook = field(default_factory=BorrowBook)
-    spares_stay_warm: bool = False  # a hot one holds too much memory, or none comes to be hot
-    observed: dict[int, int] = field(default_factory=dict)  # suspect -> its step when it was told (observe)
-    own_ends: dict[int, str] = field(default_factory=dict)  # who exits by itself -> `ScriptEnded.refusal`
+    spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
+    observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
+    own_ends: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
     policy: PolicyBook = field(init=False)
-    policy_barred: set[tuple[str, int]] = field(default_factory=set)  # slots that the policy keeps out
+    policy_barred: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
     def __post_init__(self) -> None:
         self.policy = PolicyBook(self.config.policy)
         self.replicas = ReplicaBook(self.config.world_size)
 
-    # ---- reading --------------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------
 
     @property
     def newest(self) -> Generation | None:
         return self.generations[-1] if self.generations else None
 
     def is_member(self, worker: int) -> bool:
-        """Whether the worker belongs to the generation that counts now."""
+        """Return whether the worker belongs to the generation in effect."""
         return not self.restarting and worker in self.places
 
     @property
     def places(self) -> dict[int, int]:
-        """Worker -> rank, over the members of the newest generation (a donor: the rank that it holds)."""
+        """Map of each member of the newest generation to the rank that it runs or, as a donor, holds."""
         newest = self.newest
         if self._map[0] is not newest:
             found = {} if newest is None else dict(zip(newest.ranks, count(), strict=False))
@@ -173,11 +173,11 @@ class JobState:
         return self._map[1]
 
     def forget_places(self) -> None:
-        """A donor has retired: it is a member no more, though the map names it."""
+        """Clear the cached membership after a donor has retired. The generation still lists it."""
         self._map, self._gone = (None, {}), (None, [])
 
     def gone(self) -> list[int]:
-        """Members of the newest generation that are dead or on their way out."""
+        """Return the members of the newest generation that have exited or are being killed."""
         if self.restarting or self.newest is None:
             return []
         key = (self.members.version, self.newest.number)
@@ -190,7 +190,7 @@ class JobState:
         return self.places.get(worker)
 
     def spares(self) -> list[Worker]:
-        """Parked workers that may be given a rank, the best first. Once a member is never a spare again."""
+        """Return the idle workers that can take a rank, best first. Former members are excluded."""
         avoided = self.suspected | self.moves.draining.keys()
         key = (self.members.version, len(self.generations), frozenset(avoided), self.fill.version)
         if self._spares[0] != key:
@@ -203,26 +203,26 @@ class JobState:
         return self._spares[1]
 
     def borrowed_spares(self) -> list[Worker]:
-        """Parked workers that could be given a rank, were there no fill job on their slots."""
+        """Return the idle workers that would be available if a backfill job were not using their slots."""
         lent, avoided = self.fill.borrowed, self.suspected | self.moves.draining.keys()
         parked = self.members.spares(self.ever) if lent else []
         return [s for s in parked if (s.node, s.slot) in lent and s.node not in avoided]
 
     def reserves(self) -> list[Worker]:
-        """All parked workers that can play a rank soon: at once, or once a fill job has left their slot."""
+        """Return the idle workers that can take a rank now or after a backfill job is evicted."""
         return [*self.spares(), *self.borrowed_spares()]
 
     def suspects(self) -> list[NodeFacts]:
-        """The nodes whose agents are silent or not connected."""
+        """Return the nodes whose agents are disconnected or missing heartbeats."""
         return [self.nodes[name] for name in sorted(self.suspected)]
 
     def free_slots(self) -> list[tuple[str, int]]:
-        """Where a worker can be started now: not on a node that may not hear of it, or is being drained."""
+        """Return the slots on which a worker can start, excluding suspect and draining nodes."""
         free, avoided = self.members.free_slots(), self.suspected | self.moves.draining.keys()
         return [slot for slot in free if slot[0] not in avoided] if avoided else free
 
     def link(self, node: NodeFacts, link: Link) -> None:
-        """How the controller stands with a node's agent from now on."""
+        """Set the connection state of a node's agent."""
         node.link = link
         (self.suspected.add if node.suspect else self.suspected.discard)(node.name)
         self.reach.changed(node)
@@ -231,11 +231,11 @@ class JobState:
         return bool(self.members.of_node(node))
 
     def has_members(self, node: str) -> bool:
-        """Whether a rank is played on this node."""
+        """Return whether a rank runs on this node."""
         return any(self.is_member(worker.number) for worker in self.members.of_node(node))
 
     def member_nodes(self) -> set[str]:
-        """The nodes on which ranks are played."""
+        """Return the nodes that run ranks."""
         newest, retired, workers = self.newest, self.moves.retired, self.members.workers
         if newest is None:
             return set()
@@ -246,18 +246,18 @@ class JobState:
         return self._member_nodes[1]
 
     def node_of_rank(self, rank: int) -> str:
-        """Where a rank is played; "" when nobody plays it."""
+        """Return the node that runs a rank, or "" if the rank is vacant."""
         newest = self.newest
         worker = self.members.workers.get(newest.ranks[rank]) if newest is not None else None
         return worker.node if worker is not None and worker.useful else ""
 
     def twins_of(self, rank: int) -> list[int]:
-        """Ranks that hold the same bytes, as far as shards are known."""
+        """Return the other ranks that are known to hold the same shard."""
         shard = self.shards.get(rank)
         return [] if shard is None else [one for one in self.ranks_with_shard(shard) if one != rank]
 
     def ranks_with_shard(self, shard: str) -> list[int]:
-        """The replica set of a known shard."""
+        """Return the replica set of a known shard."""
         if self._twins[0] != len(self.shards):
             groups: dict[str, list[int]] = {}
             for one, identity in sorted(self.shards.items()):
@@ -266,11 +266,11 @@ class JobState:
         return self._twins[1][shard]
 
     def name(self, worker: int) -> str:
-        """How the human reads of a worker: "rank 2: worker 7" or "spare worker 9"."""
+        """Format a worker for messages: "rank 2: worker 7" or "spare worker 9"."""
         rank = self.rank_of(worker) if self.is_member(worker) else None
         return f"spare worker {worker}" if rank is None else f"rank {rank}: worker {worker}"
 
-    # ---- small moves ----------------------------------------------------------------------------
+    # ---- operations ------------------------------------------------------------------------------
 
     def say(self, text: str, level: str = "info") -> None:
         self.actions.append(Log(text=text, level=level))
@@ -279,11 +279,11 @@ class JobState:
         self.actions.append(Persist(kind=kind, body=body))
 
     def start_worker(self, node: str, slot: int, reason: str) -> int:
-        """Returns the new worker's number."""
+        """Start one worker and return its number."""
         return self.start_workers([(node, slot)], reason)[0]
 
     def start_workers(self, places: Sequence[tuple[str, int]], reason: str) -> list[int]:
-        """Their numbers are written down first, all with one write: none is given twice, whoever forgets."""
+        """Start workers and return their numbers, which are persisted first, in one write, so none is reused."""
         started = [self.members.start(node, slot) for node, slot in places]
         for new in started:
             self.persist(
@@ -316,7 +316,7 @@ class JobState:
         self.actions.append(Release(workers=workers))
 
     def stand_by(self, worker: Worker) -> None:
-        """Tell a parked spare to build, as a rank that is never 0 where there is another."""
+        """Tell an idle spare to warm up, as a rank other than 0 if there is one."""
         if worker.stood_by or self.spares_stay_warm:
             return
         worker.stood_by = True
@@ -325,7 +325,7 @@ class JobState:
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))
 
     def append(self, generation: Generation, reason: str, now_s: float) -> None:
-        """Write the generation down; only then tell everybody."""
+        """Persist a new generation, then announce it."""
         before = self.newest
         self.moves.pending = self.moves.pending and generation.planned
         self.generations.append(generation)
@@ -353,20 +353,20 @@ class JobState:
         self.say(f"generation {generation.number}: {reason}")
         self.announce(reason)
         for line in placement.crowded(self, [*replacements] if not generation.fresh else ()):
-            self.say(f"{line}: one failure of it would take every copy", "warning")
+            self.say(f"{line}: losing that node would lose every copy", "warning")
             self.persist("note", {"about": "placement", "text": line, "generation": generation.number})
         for worker in self.spares():
             self.stand_by(worker)
 
     def announce(self, reason: str) -> None:
-        """Tell every agent of the newest generation."""
+        """Send the newest generation to every agent."""
         self.telling.known, self.telling.due_s = news(self, reason), None
         self.actions.append(self.telling.known)
 
     def open_incident(
         self, cause: str, reason: str, now_s: float, first_evidence_s: float | None, victim: Victim | None
     ) -> Incident:
-        """A new incident, or one victim more for the one that is open."""
+        """Open an incident, or add the victim to the one that is already open."""
         if self.incident is None:
             self.incident_count += 1
             evidence_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
@@ -386,7 +386,7 @@ class JobState:
         return self.incident
 
     def _is_awaited(self, victim: Victim) -> bool:
-        """Whether it was to take a rank over at a switch that has not come: until then its source plays on."""
+        """Return whether the victim is the target of a pending switch, whose source still runs the rank."""
         newest = self.newest
         return (
             self.moves.pending
@@ -404,7 +404,9 @@ class JobState:
         return incident
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
-        """The job is over, whatever is still running. `by`: "script" (it failed), "usage" (it was refused), "stop"."""
+        """End the job immediately. `by` is "script" (script error), "usage" (usage error), "stop" or
+        "keepstep".
+        """
         if self.over is not None:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")

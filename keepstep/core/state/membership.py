@@ -1,8 +1,7 @@
-"""Slots and the workers on them: who lives, who is parked, which slot is free.
+"""Slots, and the workers that occupy them.
 
-It knows nothing of ranks or incidents; a worker "plays" here, the map of who plays what is the
-generation's. A job has tens of thousands of workers and each event is looked at many times: whoever
-stands where is kept in sets, and answers last until somebody's standing changes.
+Ranks are assigned by generations, not here. A job can have tens of thousands of workers and is queried many
+times per event, so workers are indexed by status and results are cached until a status changes.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from keepstep.core.state.nodes import natural
 
 
 class Standing(enum.StrEnum):
-    """Where a worker is in its life."""
+    """The lifecycle stage of a worker."""
 
-    STARTING = "starting"  # its process was ordered; it has not reached init()
-    PARKED = "parked"  # a spare that may be given a rank
+    STARTING = "starting"  # requested, but has not reached init()
+    PARKED = "parked"  # idle: a spare that can take a rank
     PLAYING = "playing"  # a member of a generation
-    ENDING = "ending"  # ordered to end, or released; its slot is still taken
+    ENDING = "ending"  # being killed, or released; still occupies its slot
     EXITED = "exited"
 
 
@@ -32,7 +31,7 @@ _ALIVE = (*_USEFUL, Standing.ENDING)
 
 
 class Worker:
-    """One process, from the order to start it until its end. `status` is None while unknown."""
+    """One worker process, from its start request until it exits. `status` is its exit status, if known."""
 
     __slots__ = (
         "_crowd",
@@ -55,11 +54,11 @@ class Worker:
         self.node = node
         self.slot = slot
         self.readiness = ""
-        self.pid = 0  # unknown until it has parked
+        self.pid = 0  # unknown until it is idle
         self.stood_by = False
         self.step = 0
         self.status: int | None = None
-        self.phase = ""  # where its main thread was when it ended
+        self.phase = ""  # phase of its main thread at exit
         self.finished = False
         self.released = False
         self._standing = Standing.STARTING
@@ -84,19 +83,19 @@ class Worker:
 
     @property
     def useful(self) -> bool:
-        """Alive and not on its way out."""
+        """Whether it is alive and not being shut down."""
         return self._standing in _USEFUL
 
     def join(self, crowd: Membership) -> None:
-        """From now on `crowd` hears of every change of its standing."""
+        """Report all later changes of `standing` to `crowd`."""
         self._crowd = crowd
 
 
 @dataclass(slots=True)
 class Membership:
-    """All slots and workers of one job. Worker numbers count up and are never used again.
+    """All slots and workers of one job. Worker numbers increase and are never reused.
 
-    `version` changes with any standing; `living_version` when somebody starts or ends.
+    `version` changes with any worker's `standing`, and `living_version` when a worker starts or exits.
     """
 
     slots: dict[str, int] = field(default_factory=dict)
@@ -104,14 +103,14 @@ class Membership:
     next_number: int = 0
     version: int = 0
     living_version: int = 0
-    late: set[str] = field(default_factory=set)  # nodes whose slots come last: they are for spares
-    ordinals: dict[str, int] = field(default_factory=dict)  # where the user gave a node its place
-    ranks_per_node: int = 0  # slots from here on come last as well; 0: no bound
+    late: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
+    ordinals: dict[str, int] = field(default_factory=dict)  # node ranks set by the user
+    ranks_per_node: int = 0  # slots from this index on are also used last; 0: no limit
     _by_standing: dict[Standing, dict[int, Worker]] = field(
         default_factory=lambda: {standing: {} for standing in Standing}
     )
-    _of_node: dict[str, dict[int, Worker]] = field(default_factory=dict)  # the living
-    _taken: dict[str, Counter[int]] = field(default_factory=dict)  # node -> slot -> living workers on it
+    _of_node: dict[str, dict[int, Worker]] = field(default_factory=dict)  # live workers only
+    _taken: dict[str, Counter[int]] = field(default_factory=dict)  # node -> slot -> live workers on it
     _shrunk: set[str] = field(default_factory=set)  # nodes that came back with fewer slots
     _offers: int = 0
     _free: tuple[object, list[tuple[str, int]]] = (None, [])
@@ -121,19 +120,19 @@ class Membership:
     launch: LaunchState = field(default_factory=LaunchState)
 
     def offer(self, node: str, slots: int) -> None:
-        """A node is there, with so many slots."""
+        """Register a node's slots."""
         if slots < self.slots.get(node, 0):
             self._shrunk.add(node)
         self.slots[node] = slots
         self._offers += 1
 
     def withdraw(self, node: str) -> None:
-        """A node is gone."""
+        """Remove a node's slots."""
         self.slots.pop(node, None)
         self._offers += 1
 
     def start(self, node: str, slot: int) -> Worker:
-        """Note a new worker on a free slot."""
+        """Register a new worker on a free slot."""
         worker = Worker(number=self.next_number, node=node, slot=slot)
         self.adopt(worker)
         return worker
@@ -147,7 +146,7 @@ class Membership:
         worker.join(self)
 
     def moved(self, worker: Worker, before: Standing) -> None:
-        """A worker's standing has changed."""
+        """Update the indexes after a worker's `standing` has changed."""
         self._by_standing[before].pop(worker.number, None)
         self._by_standing[worker.standing][worker.number] = worker
         self.version += 1
@@ -155,7 +154,7 @@ class Membership:
             self._settle(worker)
 
     def _settle(self, worker: Worker) -> None:
-        """Note on its node that it lives, or does not any more."""
+        """Update the per-node indexes after a worker has started or exited."""
         self.living_version += 1
         here = self._of_node.setdefault(worker.node, {})
         if worker.alive == (worker.number in here):
@@ -171,8 +170,10 @@ class Membership:
             del taken[worker.slot]
 
     def free_slots(self) -> list[tuple[str, int]]:
-        """Slots without a living process, in the order of their nodes' names: those for spares last, after
-        them those on which a check failed; the quarantined are none."""
+        """Return the unoccupied slots that are not quarantined, in node order.
+
+        Slots reserved for spares come last. Within each group, slots with failed self-tests come last.
+        """
         failed = self.failed_checks
         lost = frozenset(self.quarantined)
         key = (self.living_version, self._offers, len(self.late), sum(failed.values()), lost)
@@ -190,13 +191,13 @@ class Membership:
         return self._free[1]
 
     def by_name(self) -> list[str]:
-        """The nodes that are here, in order of their names: node2 before node10."""
+        """Return the nodes in natural order (node2 before node10)."""
         if self._names[0] != self._offers:
             self._names = (self._offers, sorted(self.slots, key=natural))
         return self._names[1]
 
     def node_order(self) -> list[str]:
-        """Nodes as ranks are given out: by their places, then names (node2 before node10), those for spares last."""
+        """Return the nodes in rank assignment order: by node rank, then name, with spare-only nodes last."""
         return sorted(self.slots, key=self._node_key)
 
     def _node_key(self, node: str) -> tuple[object, ...]:
@@ -206,14 +207,14 @@ class Membership:
         return node in self.late or 0 < self.ranks_per_node <= slot
 
     def of_node(self, node: str) -> list[Worker]:
-        """The living workers of a node."""
+        """Return the live workers of a node."""
         return sorted(self._of_node.get(node, {}).values(), key=lambda worker: worker.number)
 
     def useful(self) -> list[Worker]:
         return self._standing_in(_USEFUL)
 
     def useless(self) -> list[Worker]:
-        """The dead, and those on their way out."""
+        """Return the workers that have exited or are being shut down."""
         return self._standing_in((Standing.ENDING, Standing.EXITED))
 
     def useful_count(self) -> int:
@@ -226,26 +227,26 @@ class Membership:
         return sum(len(self._by_standing[standing]) for standing in _ALIVE)
 
     def alive_but(self, those: Set[int]) -> list[Worker]:
-        """The living, without those of these numbers."""
+        """Return the live workers whose numbers are not in `those`."""
         others = [self._by_standing[standing].keys() - those for standing in _ALIVE]
         return [self.workers[number] for number in sorted(chain(*others))]
 
     def playing_among(self, numbers: Iterable[int]) -> int:
-        """How many of these play."""
+        """Return how many of these workers run a rank."""
         return len(self._by_standing[Standing.PLAYING].keys() & numbers)
 
     def starting(self) -> list[Worker]:
         return self._standing_in((Standing.STARTING,))
 
     def waiting_count(self) -> int:
-        """How many useful workers play no rank."""
+        """Return the number of starting and idle workers."""
         return len(self._by_standing[Standing.STARTING]) + len(self._by_standing[Standing.PARKED])
 
     def parked_count(self) -> int:
         return len(self._by_standing[Standing.PARKED])
 
     def spares(self, fenced: Collection[int] = ()) -> list[Worker]:
-        """Parked workers that may be given a rank, the best first: hot before warm, then the oldest."""
+        """Return the idle workers that can take a rank: hot before warm, then oldest first."""
         parked = [w for w in self._by_standing[Standing.PARKED].values() if w.number not in fenced]
         return sorted(parked, key=lambda worker: (worker.readiness != "hot", worker.number))
 

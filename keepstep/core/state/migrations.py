@@ -1,7 +1,4 @@
-"""What is known of planned moves: which rank leaves which worker, for whom, and how far that is.
-
-Values only; the rules stand in `moves`.
-"""
+"""State of live migrations. The rules are in `keepstep.core.scheduling.migration`."""
 
 from __future__ import annotations
 
@@ -11,22 +8,22 @@ from typing import Any
 
 from keepstep.core.timeouts import StepTimer
 
-POLICY = "the policy"  # who asked for a move or a drain
+POLICY = "the policy"  # requester of a migration or drain; stored in ledgers
 
 
 class Stage(enum.StrEnum):
-    """How far one move is."""
+    """The progress of one migration."""
 
     ASKED = "asked"  # no target yet, or it is starting
-    LENDING = "lending"  # the source was told; it has not said yet where it can be copied from
-    PREPARING = "preparing"  # the target is built as the rank and makes its first copy; training goes on
+    LENDING = "lending"  # waiting for the source to report its address
+    PREPARING = "preparing"  # the target builds the rank and makes a first copy during training
     READY = "ready"  # the switch can be announced
     SWITCHING = "switching"  # the planned generation is pending, or being entered
 
 
 @dataclass(slots=True, kw_only=True)
 class Move:
-    """One rank on its way from `source` to `target`. `unit`: moves that should be made together."""
+    """The migration of one rank from `source` to `target`. Migrations with the same `unit` switch together."""
 
     rank: int
     source: int
@@ -37,10 +34,10 @@ class Move:
     asked_s: float = 0.0
     target: int | None = None
     stage: Stage = Stage.ASKED
-    lent_in: int = -1  # the generation in which the source was told to lend; it ends with that
+    lent_in: int = -1  # generation in which the source was told to serve; it stops in the next one
     address: str = ""
     tries: int = 0
-    waits: str = ""  # for what, as was said
+    waits: str = ""  # what it is waiting for, as last logged
     target_s: float = 0.0
     ready_s: float = 0.0
     copied_bytes: int = 0
@@ -48,7 +45,7 @@ class Move:
     fits: bool = True
 
     def body(self) -> dict[str, Any]:
-        """What the ledger keeps and `status` shows, as JSON takes it."""
+        """Return the JSON form used by the ledger and `status`."""
         return {
             "rank": self.rank,
             "source": self.source,
@@ -70,18 +67,18 @@ class Move:
 
 @dataclass(slots=True)
 class Moves:
-    """All moves of a job, by rank. `retired`: donors whose rank has moved; they never come back."""
+    """All migrations of a job, by rank. `retired` holds the donors whose rank has moved; they never rejoin."""
 
     by_rank: dict[int, Move] = field(default_factory=dict)
-    draining: dict[str, str] = field(default_factory=dict)  # node -> why
-    leaving: set[str] = field(default_factory=set)  # drained because their agents are about to leave
-    by_policy: set[str] = field(default_factory=set)  # drained because the policy says so
+    draining: dict[str, str] = field(default_factory=dict)  # node -> reason
+    leaving: set[str] = field(default_factory=set)  # drained because their agents are shutting down
+    by_policy: set[str] = field(default_factory=set)  # drained by the health policy
     retired: set[int] = field(default_factory=set)
-    pending: bool = False  # the newest generation is planned, and nobody is known to have entered it
+    pending: bool = False  # the newest generation is planned, and no worker is known to have entered it
     switch_until_s: float | None = None
     switch_timeout_s: float = 0.0  # of the pending switch
     step_timer: StepTimer = field(default_factory=StepTimer)
 
     def targets(self) -> dict[int, int]:
-        """Worker -> the rank that it is being prepared for."""
+        """Map each target worker to the rank that it is preparing for."""
         return {move.target: move.rank for move in self.by_rank.values() if move.target is not None}

@@ -1,8 +1,6 @@
-"""What is known of each node: where it stands, how to reach its agent, and what others found out about it.
+"""State of nodes: labels, agent addresses, connection state and probe results.
 
-Values only; what follows from them is decided in `node_watch`.
-
-Where other nodes reach each agent: of thousands of nodes, looked up again only after one's link has changed.
+The rules that use it are in `keepstep.core.detection`.
 """
 
 from __future__ import annotations
@@ -19,17 +17,17 @@ SPARE_LABEL = ("keepstep", "spare")  # a node that offers its slots for spares o
 
 
 class Link(enum.StrEnum):
-    """How the controller stands with a node's agent."""
+    """The state of the controller's connection to a node's agent."""
 
     CONNECTED = "connected"
-    SILENT = "silent"  # connected, but not heard for longer than its heartbeats explain
+    SILENT = "silent"  # connected, but missing heartbeats
     DISCONNECTED = "disconnected"
     LOST = "lost"
 
 
 @dataclass(slots=True, kw_only=True)
 class Inquiry:
-    """Other nodes were asked whether they reach this one's agent. `answers`: node -> outcome."""
+    """One round of probes of a node by other nodes. `answers` maps each probing node to its outcome."""
 
     asked: tuple[str, ...]
     until_s: float
@@ -42,10 +40,12 @@ class Inquiry:
 
 @dataclass(slots=True, kw_only=True)
 class NodeFacts:
-    """One node.
+    """The controller's view of one node.
 
-    `since_s`: when it left CONNECTED (UNDATED: before this controller looked); `published_then`: what all
-    ranks held at that time. `evident_s`: when its ranks last proved that they train on.
+    Attributes:
+        since_s: When it left CONNECTED, or UNDATED if that was before this controller started.
+        published_then: The published steps at that time.
+        evident_s: When published steps last showed that its ranks are still training.
     """
 
     name: str
@@ -58,10 +58,10 @@ class NodeFacts:
     published_seen: int = 0
     evident_s: float = 0.0
     asked_s: float = 0.0
-    told: bool = False  # watching only: what would be done was said
-    isolated: bool = False  # given up while it was heard, since no other node reached it
+    told: bool = False  # observe mode: its loss has been logged
+    isolated: bool = False  # declared lost while connected, because no other node could reach it
     inquiry: Inquiry | None = None
-    there: bool = False  # an inquiry found that its machine answers
+    there: bool = False  # a probe reached its machine
 
     @property
     def suspect(self) -> bool:
@@ -74,15 +74,15 @@ class NodeFacts:
 
     @property
     def place(self) -> int | None:
-        """Where among the nodes the user put this one (torchrun's node rank); None: its name counts."""
+        """The node rank set by the user, as in torchrun. None if the node is ordered by name."""
         text = self.labels.get(PLACE_LABEL, "")
         return int(text) if text.isascii() and text.isdecimal() else None
 
 
 def domain_of(node: NodeFacts | None, levels: Sequence[str]) -> tuple[str, ...]:
-    """The failure domains that a node lies in, outermost first, the node itself last.
+    """Return a node's failure domains, outermost first and ending with the node itself.
 
-    A label that is not given counts as a domain of its own: nothing is known to be shared.
+    A missing label counts as a domain of its own, because nothing is known to be shared.
     """
     if node is None:
         return ()
@@ -90,13 +90,13 @@ def domain_of(node: NodeFacts | None, levels: Sequence[str]) -> tuple[str, ...]:
 
 
 def shared_levels(one: tuple[str, ...], other: tuple[str, ...]) -> int:
-    """How many failure domains two nodes share: 0 is best, all of them (and the node) worst."""
+    """Return how many failure domains two nodes share. Fewer is better."""
     return sum(left == right for left, right in zip(one, other, strict=False))
 
 
 @functools.lru_cache(maxsize=1 << 16)
 def natural(name: str) -> tuple[tuple[int, int | str], ...]:
-    """A sort key under which node10 comes after node9."""
+    """Return a sort key that orders node10 after node9."""
     return tuple(
         (0, int(part)) if part.isdecimal() else (1, part) for part in re.split(r"(\d+)", name) if part
     )
@@ -104,7 +104,11 @@ def natural(name: str) -> tuple[tuple[int, int | str], ...]:
 
 @dataclass(slots=True, kw_only=True)
 class RollCall:
-    """Nodes were `asked` to reach one that is heard. `missing`: those that do not; `others_meet`: the first reaches the second."""
+    """Probes that test whether a connected node is partitioned from the others.
+
+    `missing` holds the nodes in `asked` that could not reach it. `others_meet` is True if the first node in
+    `asked` reached the second.
+    """
 
     asked: tuple[str, ...]
     began_s: float
@@ -115,19 +119,20 @@ class RollCall:
 
 @dataclass(slots=True)
 class Reach:
-    """Follows the nodes of one job. Whoever sets the link of one says so with `changed`.
+    """A cache of agent addresses and connected nodes. Call `changed` after setting a node's link.
 
-    `heard`: those that are connected, by name; kept at each change, since thousands may change at once.
+    `heard` holds the connected nodes by name. It is updated incrementally, because thousands may change at
+    once.
     """
 
     heard: dict[str, NodeFacts] = field(default_factory=dict)
-    roll_calls: dict[str, RollCall] = field(default_factory=dict)  # by the node that is sought
+    roll_calls: dict[str, RollCall] = field(default_factory=dict)  # by probed node
     _current: bool = False
     _peers: dict[str, str] = field(default_factory=dict)
     _connected: frozenset[str] = frozenset()
 
     def changed(self, node: NodeFacts) -> None:
-        """It is new, or the controller stands otherwise with its agent."""
+        """Record that a node is new or its connection state has changed."""
         self._current = False
         if node.link is Link.CONNECTED:
             self.heard[node.name] = node
@@ -135,12 +140,12 @@ class Reach:
             self.heard.pop(node.name, None)
 
     def peers(self, nodes: Mapping[str, NodeFacts]) -> dict[str, str]:
-        """Where the agents of all nodes that are not lost listen for other nodes."""
+        """Return the peer address of every node that is not lost."""
         self._look(nodes)
         return self._peers
 
     def connected(self, nodes: Mapping[str, NodeFacts]) -> frozenset[str]:
-        """The nodes among these whose agents the controller hears."""
+        """Return the nodes whose agents are connected and have a peer address."""
         self._look(nodes)
         return self._connected
 

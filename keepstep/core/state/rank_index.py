@@ -1,4 +1,4 @@
-"""On which nodes ranks are played: brought up to date by the ranks that changed hands, of tens of thousands."""
+"""An incrementally updated index of the nodes that run ranks."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from keepstep.core.state.membership import Worker
 
 @dataclass(slots=True)
 class NodePlayers:
-    """Follows the newest map, whichever it is. A worker never changes its node."""
+    """Tracks the most recently queried rank assignment. It relies on workers never changing nodes."""
 
     _ranks: tuple[int | None, ...] = ()
-    _nodes: list[str] = field(default_factory=list)  # by rank; "": nobody knows
+    _nodes: list[str] = field(default_factory=list)  # by rank; "" if unknown
     _players: Counter[str] = field(default_factory=Counter)
 
     def nodes_of(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> set[str]:
-        """The nodes of those who play `ranks`."""
-        if len(ranks) != len(self._ranks):  # another world
+        """Return the nodes of the workers in `ranks`."""
+        if len(ranks) != len(self._ranks):  # the world size differs
             self._ranks, self._nodes = (None,) * len(ranks), [""] * len(ranks)
             self._players = Counter({"": len(ranks)})
         for rank in changed_ranks(self._ranks, ranks):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from keepstep.core.state.job_state import JobState
 
-# An hour, so that starts cost little of the time; steps, so that it was spent on training.
+# An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0
 HEALTHY_STEPS = 100
 # For the default budget. Few steps, because one step may take hours.
@@ -22,9 +22,9 @@ DEFAULT_HEALTHY_STEPS = 3
 
 @dataclass(slots=True, kw_only=True)
 class Restarts:
-    """`total` is over the job's whole life; `counted` are those that `max_restarts` bounds.
+    """Restart counts: `total` over the job's lifetime, and `counted` toward `max_restarts`.
 
-    `last_s`, `last_step`: when the newest one was, and how many steps were published by then.
+    `last_s` and `last_step` are the time and the published steps at the most recent restart.
     """
 
     total: int = 0
@@ -34,12 +34,12 @@ class Restarts:
     last_recovery: int | None = None  # the generation that the newest counted workers were started for
 
     def forget(self, step: int, now_s: float) -> None:
-        """After a long healthy stretch all of them are forgiven."""
+        """Reset the count after a long period of healthy training."""
         if now_s >= self.last_s + HEALTHY_S and step >= self.last_step + HEALTHY_STEPS:
             self.counted = 0
 
     def note(self, step: int, now_s: float) -> None:
-        """One more, with `step` steps published."""
+        """Count a restart that happened with `step` steps published."""
         self.total, self.counted = self.total + 1, self.counted + 1
         self.last_s, self.last_step = now_s, step
 
@@ -58,7 +58,7 @@ def renew_budget(state: JobState, now_s: float) -> None:
 
 
 def may_start_worker(state: JobState) -> bool:
-    """Whether the budget allows starting a worker for a vacant rank."""
+    """Return whether the budget allows starting a worker for a vacant rank."""
     return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)
 
 

@@ -1,4 +1,4 @@
-"""What is known of spares that have proven themselves, and of the links of their nodes. Values only."""
+"""Results of spare self-tests and bandwidth measurements."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True, kw_only=True)
 class SpareMark:
-    """When a spare last proved itself, since when it is being asked again, and its free memory then."""
+    """When a spare last passed its self-test, its free memory then, and when a pending test was requested."""
 
     proven_s: float
     asked_s: float | None = None
@@ -16,15 +16,20 @@ class SpareMark:
 
 @dataclass(slots=True, kw_only=True)
 class LinkBook:
-    """How nodes reach each other. `slow`: node -> where it was found too slow; `due_s`: node -> when it is
-    measured again; `good`: nodes whose last measurement was good."""
+    """Bandwidth results by node.
+
+    Attributes:
+        slow: Node -> the nodes to which it was too slow.
+        due_s: Node -> time of its next measurement.
+        good: Nodes whose last measurement passed.
+    """
 
     slow: dict[str, list[str]] = field(default_factory=dict)
     due_s: dict[str, float] = field(default_factory=dict)
     good: set[str] = field(default_factory=set)
 
     def forget(self, node: str) -> None:
-        """It is lost: should it come back, its link is as unknown as that of a new node."""
+        """Discard a lost node's results, so that it is measured again if it rejoins."""
         self.slow.pop(node, None)
         self.due_s.pop(node, None)
         self.good.discard(node)

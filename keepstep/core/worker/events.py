@@ -1,6 +1,6 @@
-"""What a worker's machine is told, and what it answers. See `keepstep.core.worker.machine`.
+"""Events and actions of `keepstep.core.worker.machine`.
 
-The trainer (real processes) and the simulator (virtual ones) make these events.
+The events are produced by the trainer and by the simulator's virtual workers.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from keepstep.core.types import Generation, Lineage, RecoveryPlan, Vote
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepStarted:
-    """The block of the next step begins (its record is written)."""
+    """The next step's block is starting, and its state record has been written."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GradientsCompleted:
-    """All own collectives of the step succeeded; the worker is about to enter the gate."""
+    """All of the worker's collectives in this step succeeded, and it is about to enter the commit barrier."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatePassed:
-    """The gate's all-reduce succeeded. `pending`: the largest planned generation (0: none)."""
+    """The commit barrier's all-reduce succeeded. `pending` is the highest planned generation, or 0."""
 
     pending: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveFailed:
-    """A collective, the gate, a connection or a vote failed."""
+    """A collective, the commit barrier, a connection or a vote failed."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockEnded:
-    """The step's block ended: optimizer, scheduler, RNG, cursor, zero_grad are done."""
+    """The step's block ended, so the optimizer, scheduler, RNG, data cursor and zero_grad have all run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,16 +50,16 @@ class Interrupted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanAnnounced:
-    """A planned generation is pending. Its sources put it into the gate's value once it is due."""
+    """A planned generation was announced. Its sources signal it in the commit barrier when it is due."""
 
     generation: Generation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanDue:
-    """Told to a source: the targets of planned generation `number` hold the state of step `step`.
+    """Sent to a source: the targets of planned generation `number` hold the state of `step`.
 
-    None: they never will in time, so the switch is due whatever they hold.
+    If `step` is None they cannot catch up in time, and the switch is due regardless.
     """
 
     number: int
@@ -68,7 +68,7 @@ class PlanDue:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateAdopted:
-    """Told to a target before its generation: it holds the whole state of `step`, with this lineage."""
+    """Sent to a target before it has a generation: it holds the full state of `step`, with this lineage."""
 
     step: int
     lineage: Lineage
@@ -76,13 +76,14 @@ class StateAdopted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SafePointReached:
-    """The user's thread stands where it can be turned round: in the gate, at the block's end, in an
-    aside, in the loop."""
+    """The user's thread can start a recovery: it is in the commit barrier, an aside or the loop, or at a
+    block's end.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connected:
-    """All members of the generation are there, the inner groups are connected."""
+    """All members of the generation have arrived, and the inner process groups are connected."""
 
     generation: int
 
@@ -97,17 +98,17 @@ class VotesCounted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyStarted:
-    """The first byte is about to arrive: own state no longer counts."""
+    """A state transfer is about to overwrite the worker's state, which is no longer valid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyCompleted:
-    """The last byte is verified: the worker holds the target's state."""
+    """The transferred state is complete and verified."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointLoaded:
-    """The checkpoint that the verdict named is loaded."""
+    """The checkpoint named in the recovery plan has been loaded."""
 
 
 WorkerEvent = (
@@ -133,14 +134,14 @@ WorkerEvent = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnterGate:
-    """Contribute to the gate's all-reduce (MAX) with this value."""
+    """Contribute `pending` to the commit barrier's all-reduce (MAX)."""
 
     pending: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Complain:
-    """Tell the controller that something failed in `generation`."""
+    """Report a failure in `generation` to the controller."""
 
     generation: int
     reason: str
@@ -148,7 +149,7 @@ class Complain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutGroups:
-    """Poison: cut the connections of the old groups at once, so that blocked collectives return."""
+    """Poison the old process groups by closing their connections, so that blocked collectives return."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,26 +161,26 @@ class Connect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CastVote:
-    """Publish this vote and collect everybody's."""
+    """Publish this vote and collect those of all members."""
 
     vote: Vote
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyUpdate:
-    """Let optimizer.step() run with the gradients held (after a passed gate, or to roll forward)."""
+    """Run optimizer.step() with the current gradients, after the commit barrier or to roll forward."""
 
     roll: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RedoStep:
-    """Restore the record of the step's start and serve the same batches again."""
+    """Restore the state record from the start of the step, and retry it with the same batches."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceiveState:
-    """Copy state from these workers (same shard, at the target), then say CopyCompleted."""
+    """Copy state from these workers, which hold the same shard at the target step, then send `CopyCompleted`."""
 
     sources: tuple[int, ...]
     verdict: RecoveryPlan
@@ -187,7 +188,7 @@ class ReceiveState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeState:
-    """Serve copies to these workers from the step's boundary on."""
+    """Serve state to these workers, starting at the step boundary."""
 
     targets: tuple[int, ...]
     verdict: RecoveryPlan
@@ -195,7 +196,7 @@ class ServeState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadCheckpoint:
-    """No consistent live copy: load what the verdict names."""
+    """Load the checkpoint named in the recovery plan, because no consistent live copy exists."""
 
     verdict: RecoveryPlan
 

@@ -1,38 +1,30 @@
-"""The worker's machine: the protocol's table for one process, row by row, and nothing else.
+"""The recovery protocol of one worker, as a transition table.
 
-The trainer (or a virtual worker of the simulator) tells it events and carries out the actions
-that come back, in order. It holds no tensors, no sockets and no clock: only what the worker may
-say about its own state, which is what the vote rests on.
+The trainer (or a simulated worker) sends events and executes the returned actions in order. The machine has
+no tensors, sockets or clock. It only tracks the facts about the worker's state that go into its vote.
 
-How to drive it
----------------
-* Calls must not overlap: the caller holds one lock around `step`. Events come from two threads,
-  the user's (steps, gate, safe points) and the one that listens (`Interrupted`, `PlanAnnounced`).
-  An action that blocks (`Connect`, `CastVote`, `ReceiveState` ...) belongs to the user's thread,
-  whichever thread got it; `CutGroups` and `Leave` are carried out at once by whoever got them.
-* A step: `StepStarted`, forward and backward, `GradientsCompleted` -> EnterGate, `GatePassed` ->
-  Publish + ApplyUpdate(roll=False); then `BlockEnded` once scheduler, RNG and cursor are done.
-  The end of the loop is a last gate of an empty step: `GradientsCompleted`, `GatePassed`, leave.
-* A failure: `CollectiveFailed` -> Complain. The groups are poisoned from then on, the user's code
-  runs on with rubbish, and the user's thread says `SafePointReached` where it can be turned round.
-  While nothing comes (WAIT, LOAD) it repeats `CollectiveFailed` every few seconds: a controller
-  that crashed may have heard the complaint and forgotten it.
-* `Interrupted` cuts at once; `Connect` comes when the thread stands at a safe point: with that
-  very call when it already does, else with `SafePointReached` or, masked, with `BlockEnded`.
-  After an interrupt `GradientsCompleted` and `GatePassed` count as safe points only, since
-  poisoned collectives return rubbish.
-* `Connect` -> `Connected` -> CastVote -> `VotesCounted` -> RedoStep | ApplyUpdate(roll=True), then
-  `BlockEnded` | ReceiveState, then `CopyStarted` and `CopyCompleted` | LoadCheckpoint, then
-  `CheckpointLoaded`. After the last two the worker runs from the start of step `step_count`, with
-  the record of that step. ServeState stands beside them where this worker holds what others need; after
-  a roll it comes with `BlockEnded`, since only then is the state at the target.
-* The first generation is fresh: `Connect`, `Connected`, and the worker runs, without a vote.
-
-A planned switch as one worker sees it: heard of ahead, put into the gate when it is due, then entered.
-
-Every rank may know the plan; only a source (a donor of the planned map) puts it into the gate, and only in
-the step whose state its target holds. The gate's reduced value then makes all ranks switch at one boundary,
-whether they had heard of the plan or not. A target adopts state before it has a generation.
+Usage
+-----
+- Calls to `step` must not overlap, so the caller holds a lock. Events come from the user's thread (steps,
+  commit barrier, safe points) and from the listener thread (`Interrupted`, `PlanAnnounced`). Blocking actions
+  such as `Connect`, `CastVote` and `ReceiveState` must run on the user's thread. `CutGroups` and `Leave` run
+  immediately on the thread that received them.
+- A step is `StepStarted`, forward and backward, `GradientsCompleted` -> EnterGate, `GatePassed` -> Publish +
+  ApplyUpdate(roll=False), and `BlockEnded` once the scheduler, RNG and data cursor have advanced. The loop
+  ends with the commit barrier of an empty step: `GradientsCompleted`, `GatePassed`, exit.
+- On a failure, `CollectiveFailed` -> Complain. The process groups are then poisoned and user code continues
+  with invalid results until its thread sends `SafePointReached`. While waiting (WAIT, LOAD) the caller
+  repeats `CollectiveFailed` every few seconds, because a controller that crashed may have lost the report.
+- `Interrupted` aborts the groups immediately. `Connect` is returned once the user's thread is at a safe
+  point: by the same call if it already is, otherwise by `SafePointReached` or, in a masked phase,
+  `BlockEnded`. After an interrupt, `GradientsCompleted` and `GatePassed` only count as safe points, because
+  poisoned collectives return invalid results.
+- A recovery is `Connect` -> `Connected` -> CastVote -> `VotesCounted`, followed by one of: RedoStep;
+  ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState, then `CopyStarted` and `CopyCompleted`;
+  LoadCheckpoint, then `CheckpointLoaded`. After the last two, the worker continues from the start of step
+  `step_count`, with that step's state record. ServeState is returned as well if other workers need this one's
+  state. After a roll it is returned by `BlockEnded`, when the state has reached the target step.
+- The first generation is fresh and needs no vote: `Connect`, `Connected`, and the worker runs.
 """
 
 from __future__ import annotations
@@ -81,7 +73,13 @@ ANY_STEP = -1
 
 
 class PlannedSwitch:
-    """The rows about planned generations, for `keepstep.core.worker.machine.WorkerMachine`."""
+    """The transitions of `WorkerMachine` for planned generations (migrations).
+
+    Any rank may know of the plan, but only a source (a donor in the planned generation) signals it in the
+    commit barrier, and only in the step whose state its target holds. The reduced value makes all ranks
+    switch at the same step boundary, whether or not they have received the plan. A target adopts state before
+    it has a generation.
+    """
 
     worker: int
     shard: str
@@ -91,13 +89,13 @@ class PlannedSwitch:
     has_state: bool
     step_count: int
     lineage: Lineage
-    _awaited_plan: int  # the gate said so, but the map is not known here yet
+    _awaited_plan: int  # signaled in the commit barrier, but not received yet
     _enter_next: Callable[[], list[WorkerAction]]
     _leave: Callable[[str], list[WorkerAction]]
 
     def __init__(self) -> None:
         self._plan: Generation | None = None  # announced ahead
-        self._due: int | None = None  # the step in which a source puts the plan into the gate, or ANY_STEP
+        self._due: int | None = None  # step in which a source signals the plan, or ANY_STEP
 
     @property
     def planned(self) -> Generation | None:
@@ -134,35 +132,40 @@ class PlannedSwitch:
         return []
 
     def _drop_adopted(self, event: object) -> list[WorkerAction]:
-        """Other state is about to be written over what was adopted."""
+        """Invalidate the adopted state, which is about to be overwritten."""
         self.has_state = False
         return []
 
     def _pending(self) -> int:
-        """What this worker puts into the gate."""
+        """Return this worker's contribution to the commit barrier."""
         due = self._plan is not None and self._due in (ANY_STEP, self.step_count)
         return self._plan.number if self._plan is not None and due else 0
 
     def _switch_to(self, plan: Generation) -> list[WorkerAction]:
         if self.worker not in plan.members:
-            return self._leave(f"planned generation {plan.number} goes on without worker {self.worker}")
+            return self._leave(f"planned generation {plan.number} does not include worker {self.worker}")
         self.next_generation = plan
         return [CutGroups(), *self._enter_next()]
 
 
 HISTORY_LENGTH = 32
-# What every step answers: made once.
+# Returned in every step, so created once.
 _ENTER_GATE, _APPLY_UPDATE = EnterGate(pending=0), ApplyUpdate(roll=False)
 __all__ = ["WorkerMachine", "WorkerPhase"]
 
 
 class WorkerMachine(PlannedSwitch):
-    """One worker's part of the protocol: `step(event)` answers with the actions to carry out.
+    """One worker's side of the protocol. `step(event)` returns the actions to execute.
 
-    `shard`: identity of the bytes that the worker's rank must hold; `held_shard`: of those it
-    holds; `checkpoint`: the newest complete one it can see. The owner sets these three when it
-    learns them, at the latest before `Connected`, and only reads the others. `step_count`: committed
-    steps, so k while step k is computed; `attempt`: complete gradients, not applied yet.
+    The owner sets `shard`, `held_shard` and `checkpoint` no later than `Connected`, and only reads the other
+    attributes.
+
+    Attributes:
+        shard: The shard that the worker's rank needs.
+        held_shard: The shard that it holds.
+        checkpoint: The newest complete checkpoint that it can see.
+        step_count: Committed steps, so k while step k is being computed.
+        attempt: Complete gradients that have not been applied yet.
     """
 
     def __init__(self, worker: int) -> None:
@@ -174,8 +177,8 @@ class WorkerMachine(PlannedSwitch):
         self.phase = WorkerPhase.PARKED
         self.generation: Generation | None = None
         self.next_generation: Generation | None = None  # announced, not entered yet
-        self._awaited_plan = 0  # the gate said so, but the map is not known here yet
-        self._gate_value = 0  # what the passed gate said about a planned generation
+        self._awaited_plan = 0  # signaled in the commit barrier, but not received yet
+        self._gate_value = 0  # planned generation that the last commit barrier signaled
         self._failed_masked = False
         self.has_state = False
         self.step_count = 0
@@ -198,11 +201,11 @@ class WorkerMachine(PlannedSwitch):
 
     @property
     def sources(self) -> tuple[int, ...]:
-        """The members that hold this worker's shard at the verdict's target step."""
+        """The members that hold this worker's shard at the recovery plan's target step."""
         return () if self.verdict is None else sources_for(self._votes, self.verdict.courses, self.worker)
 
     def _look_ahead(self) -> tuple[Attempt, Lineage]:
-        """The next attempt and the lineage after it: asked for several times a step, worked out once."""
+        """Return the next attempt and the lineage after it. Cached, because each step needs it several times."""
         generation, lineage, ahead = self.generation, self.lineage, self._ahead
         assert generation is not None
         if ahead is None or ahead[0] is not generation or ahead[1] is not lineage:
@@ -210,17 +213,17 @@ class WorkerMachine(PlannedSwitch):
             self._ahead = ahead = (generation, lineage, attempt, lineage.extend(attempt))
         return ahead[2], ahead[3]
 
-    # ---- the machine ----------------------------------------------------------------------------
+    # ---- dispatch --------------------------------------------------------------------------------
 
     def step(self, event: WorkerEvent) -> list[WorkerAction]:
-        """Take one event. Raises InvariantError for an event that cannot happen in this phase."""
+        """Apply one event. Raises InvariantError if it cannot happen in the current phase."""
         self._history.append((self.phase, event))
         if self.phase is WorkerPhase.LEFT:
             return []
         kind = type(event)
         row = TABLE.get((self.phase, kind)) or TABLE.get((None, kind))
         if row is None:
-            raise self._broken(event, "no row of the table fits")
+            raise self._broken(event, "no transition is defined for it")
         return row(self, event)
 
     def _broken(self, event: object, what: str) -> InvariantError:
@@ -231,7 +234,7 @@ class WorkerMachine(PlannedSwitch):
             f"got {event}: {what}. Last events:\n  {story}"
         )
 
-    # ---- rows: training -------------------------------------------------------------------------
+    # ---- transitions: training -------------------------------------------------------------------
 
     def _complete_gradients(self, event: GradientsCompleted) -> list[WorkerAction]:
         self.attempt = self._look_ahead()[0]
@@ -242,7 +245,7 @@ class WorkerMachine(PlannedSwitch):
     def _pass_gate(self, event: GatePassed) -> list[WorkerAction]:
         self.phase = WorkerPhase.UPDATE
         self._gate_value = event.pending
-        # Every rank contributed to this gate, so every rank holds the steps before it.
+        # Every rank contributed to this barrier, so every rank has committed the earlier steps.
         return [Publish(step=self.step_count), _APPLY_UPDATE]
 
     def _end_update(self, event: BlockEnded) -> list[WorkerAction]:
@@ -269,18 +272,18 @@ class WorkerMachine(PlannedSwitch):
         return [] if failed else self._serve()
 
     def _commit(self) -> None:
-        """Gradients become state; `step_count` is written last."""
+        """Record that the gradients were applied. `step_count` is written last."""
         if self.attempt is None:
             raise self._broken("a commit", "there are no complete gradients to apply")
         attempt, self.attempt = self.attempt, None
-        newest, after = self._look_ahead()  # rolling, the attempt is an older one
+        newest, after = self._look_ahead()  # in a roll, the attempt is from an older generation
         self.lineage = after if newest is attempt else self.lineage.extend(attempt)
         self.step_count += 1
 
-    # ---- rows: failures and interrupts ----------------------------------------------------------
+    # ---- transitions: failures and interrupts ----------------------------------------------------
 
     def _fail_in_flight(self, event: CollectiveFailed) -> list[WorkerAction]:
-        """State and gradients stay: this worker may be the only holder of its shard's gradients."""
+        """Keep state and gradients, because no other worker may hold this shard's gradients."""
         self.phase = WorkerPhase.TURN
         return [self._complaint(event)]
 
@@ -289,7 +292,7 @@ class WorkerMachine(PlannedSwitch):
         return [self._complaint(event)]
 
     def _fail_masked(self, event: CollectiveFailed) -> list[WorkerAction]:
-        """The update is local and goes on; the complaint need not wait for it."""
+        """Report the failure immediately. The update is local, so it continues."""
         first, self._failed_masked = not self._failed_masked, True
         return [self._complaint(event)] if first else []
 
@@ -304,9 +307,11 @@ class WorkerMachine(PlannedSwitch):
         if known is None and self.worker not in new.members:
             return []  # a spare that this generation does not need
         if self.worker not in new.members:
-            return self._leave(f"generation {new.number} goes on without worker {self.worker}: it is fenced")
+            return self._leave(f"worker {self.worker} is fenced: generation {new.number} does not include it")
         if known is not None and new.fresh:
-            return self._leave(f"generation {new.number} starts afresh: worker {self.worker} is older")
+            return self._leave(
+                f"generation {new.number} restarts the script, which worker {self.worker} has already begun"
+            )
         if known is None:
             self.next_generation = new
             return self._enter_next()
@@ -318,7 +323,7 @@ class WorkerMachine(PlannedSwitch):
         return [CutGroups()]
 
     def _stand(self, event: WorkerEvent) -> list[WorkerAction]:
-        """The user's thread can be turned round now."""
+        """Enter the next generation, or wait for one, now that the user's thread is at a safe point."""
         if self.next_generation is not None:
             return self._enter_next()
         self.phase = WorkerPhase.WAIT
@@ -340,7 +345,7 @@ class WorkerMachine(PlannedSwitch):
         self.phase = WorkerPhase.LEFT
         return [Leave(reason=reason)]
 
-    # ---- rows: vote and verdict -----------------------------------------------------------------
+    # ---- transitions: vote and recovery plan -----------------------------------------------------
 
     def _connect(self, event: Connected) -> list[WorkerAction]:
         generation = self.generation
@@ -384,7 +389,7 @@ class WorkerMachine(PlannedSwitch):
                 self.phase = WorkerPhase.ROLL
                 return [ApplyUpdate(roll=True)]
             case Course.RECEIVE if self._is_donor():
-                # It lags behind and nobody needs what it has; it computes nothing, so it copies nothing.
+                # Its state is out of date and not needed. A donor does not train, so it needs no copy.
                 self.has_state, self.attempt, self.phase = False, None, WorkerPhase.DONOR
                 return []
             case Course.RECEIVE:
@@ -436,8 +441,8 @@ _P = WorkerPhase
 _M = WorkerMachine
 Row = Callable[[WorkerMachine, Any], list[WorkerAction]]
 
-# The one table: (phase, event) -> row. A phase of None stands for every phase without a row of its
-# own; what is not here cannot happen.
+# (phase, event) -> transition. A phase of None is the default for phases without their own entry. Any other
+# combination is an invariant violation.
 TABLE: dict[tuple[WorkerPhase | None, type], Row] = {
     (_P.RUN, StepStarted): _M._ignore,
     (_P.RUN, BlockEnded): _M._ignore,  # a block without an update: a micro-batch
@@ -455,23 +460,23 @@ TABLE: dict[tuple[WorkerPhase | None, type], Row] = {
     (_P.RECEIVE, CollectiveFailed): _M._fail_standing,
     (_P.LOAD, CollectiveFailed): _M._fail_standing,
     (_P.DONOR, CollectiveFailed): _M._fail_standing,
-    (_P.WAIT, CollectiveFailed): _M._fail_standing,  # nobody answered in time: complain again
-    (None, CollectiveFailed): _M._ignore,  # it has complained already, or plays nothing
+    (_P.WAIT, CollectiveFailed): _M._fail_standing,  # no response in time: report again
+    (None, CollectiveFailed): _M._ignore,  # already reported, or it has no rank
     # interrupts
     (None, Interrupted): _M._interrupt,
     (None, PlanAnnounced): _M._hear_plan,
     (None, PlanDue): _M._hear_due,
     (_P.PARKED, StateAdopted): _M._adopt_state,
     (_P.PARKED, CopyStarted): _M._drop_adopted,
-    (None, StateAdopted): _M._ignore,  # a generation was announced meanwhile: it says what state is worth
-    # turning round: whatever a poisoned step says, it only means that the thread got there
+    (None, StateAdopted): _M._ignore,  # superseded by a generation announced meanwhile
+    # in a poisoned step, any event only means that the thread has reached a safe point
     (_P.TURN, SafePointReached): _M._stand,
     (_P.TURN, StepStarted): _M._stand,
     (_P.TURN, GradientsCompleted): _M._stand,
     (_P.TURN, GatePassed): _M._stand,
     (_P.TURN, BlockEnded): _M._stand,
     (None, SafePointReached): _M._ignore,
-    # vote and verdict; an answer that comes after its generation is over says nothing
+    # vote and recovery plan; results for a superseded generation are ignored
     (_P.CONNECT, Connected): _M._connect,
     (_P.VOTE, VotesCounted): _M._count_votes,
     (_P.RECEIVE, CopyStarted): _M._start_copy,

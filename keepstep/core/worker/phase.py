@@ -1,4 +1,4 @@
-"""Where a worker can stand in the protocol, and what that means for an interrupt."""
+"""The phases of a worker, and how each handles an interrupt."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ import enum
 
 
 class WorkerPhase(enum.StrEnum):
-    """Where a worker stands in the protocol."""
+    """A worker's current phase in the recovery protocol."""
 
-    PARKED = "parked"  # a spare: no generation yet
+    PARKED = "parked"  # an idle spare, with no generation yet
     RUN = "run"  # between steps, forward or backward
-    GATE = "gate"  # contributed to the gate, no answer yet
-    UPDATE = "update"  # MASK: the gate passed, until the block has ended
-    ROLL = "roll"  # MASK: applies its own gradients because the verdict says so
-    TURN = "turn"  # poisoned; the user's thread is on its way to a safe point
-    WAIT = "wait"  # stands at a safe point until a newer generation is announced
-    CONNECT = "connect"  # waits for all members of its generation
-    VOTE = "vote"  # has voted, waits for the others' votes
-    RECEIVE = "receive"  # copies state
-    LOAD = "load"  # loads the checkpoint that the verdict names
-    DONOR = "donor"  # computes nothing, serves copies
-    LEFT = "left"  # fenced or unneeded: out for good
+    GATE = "gate"  # waiting in the commit barrier
+    UPDATE = "update"  # masked: from the commit barrier to the end of the block
+    ROLL = "roll"  # masked: applying its own gradients as part of a recovery
+    TURN = "turn"  # poisoned; the user's thread has not reached a safe point yet
+    WAIT = "wait"  # waiting at a safe point for a newer generation
+    CONNECT = "connect"  # waiting for all members of its generation
+    VOTE = "vote"  # waiting for the other members' votes
+    RECEIVE = "receive"  # receiving state
+    LOAD = "load"  # loading the checkpoint named in the recovery plan
+    DONOR = "donor"  # serving state without training
+    LEFT = "left"  # fenced or no longer needed; final
 
 
 MASKED = frozenset({WorkerPhase.UPDATE, WorkerPhase.ROLL})
-# The user's thread stands in Keepstep's own code here, so an interrupt can turn it round at once.
+# In these phases the user's thread is inside Keepstep, so an interrupt takes effect immediately.
 STANDING = frozenset(
     {
         WorkerPhase.PARKED,

@@ -1,6 +1,6 @@
-"""The verdict: what the votes of a generation mean. A pure function, the same at every member.
+"""Compute the recovery plan from a generation's votes.
 
-It knows nothing of processes, time or the network; it sees only what each member holds.
+This is a pure function of the votes, so every member arrives at the same plan.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
 
 
 def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
-    """The newest step that every shard can reach, and what each member does to get there.
+    """Return the newest step that every shard can reach, and how each member gets there.
 
-    `votes`: exactly one per member of the generation, in any order. Raises ValueError when there
-    is none, or two of one worker.
+    `votes` has exactly one vote per member, in any order. Raises ValueError if it is empty or a worker voted
+    twice.
     """
     if not votes:
-        raise ValueError("a verdict needs at least one vote")
+        raise ValueError("a recovery plan needs at least one vote")
     if len({vote.worker for vote in votes}) != len(votes):
         raise ValueError(f"a worker voted twice: {sorted(vote.worker for vote in votes)}")
     for step in sorted(
@@ -45,14 +45,14 @@ def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
 
 
 def newest_lineage(votes: Sequence[Vote], step: int) -> Lineage:
-    """The lineage that counts among those voted for `step`: the later newest attempt wins."""
+    """Return the lineage at `step` whose newest attempt is from the latest generation."""
     candidates = [vote.lineage for vote in votes if _counts(vote) and vote.step == step and vote.lineage]
     # The digest only breaks ties, so that every member chooses the same one.
     return max(candidates, key=lambda lineage: (lineage.newness(), lineage.digest))
 
 
 def course_towards(vote: Vote, step: int, reference: Lineage) -> Course:
-    """What one member does to hold `reference` at `step`."""
+    """Return how one member reaches `reference` at `step`."""
     if not _counts(vote) or vote.lineage is None:
         return Course.RECEIVE
     if vote.step == step and vote.lineage.digest == reference.digest:
@@ -67,13 +67,13 @@ def course_towards(vote: Vote, step: int, reference: Lineage) -> Course:
 
 
 def sources_for(votes: Sequence[Vote], courses: Mapping[int, Course], worker: int) -> tuple[int, ...]:
-    """The members that hold, or will hold, at the target what `worker` must receive; sorted."""
+    """Return, sorted, the members that will hold the shard of `worker` at the target step."""
     shard = next(vote.shard for vote in votes if vote.worker == worker)
     return tuple(sorted(v.worker for v in votes if v.shard == shard and courses[v.worker] in _HOLDING))
 
 
 def targets_for(votes: Sequence[Vote], courses: Mapping[int, Course], worker: int) -> tuple[int, ...]:
-    """The members that may copy the state of `worker`, sorted; donors receive nothing."""
+    """Return, sorted, the members that need the shard of `worker`. The caller excludes donors."""
     shard = next(vote.shard for vote in votes if vote.worker == worker)
     return tuple(sorted(v.worker for v in votes if v.shard == shard and courses[v.worker] is Course.RECEIVE))
 
@@ -82,7 +82,7 @@ _HOLDING = (Course.KEEP, Course.ROLL)
 
 
 def _counts(vote: Vote) -> bool:
-    """Whether the voter has state, and of the shard that its rank must hold."""
+    """Return whether the voter holds state of the shard that its rank needs."""
     return vote.step is not None and vote.lineage is not None and vote.held_shard == vote.shard
 
 
@@ -98,7 +98,7 @@ def _newest_checkpoint(votes: Sequence[Vote]) -> Checkpoint | None:
 
 def _explain_target(votes: Sequence[Vote], step: int, courses: Mapping[int, Course]) -> str:
     words = {
-        Course.KEEP: (f"starts step {step} again", f"start step {step} again"),
+        Course.KEEP: (f"retries step {step}", f"retry step {step}"),
         Course.ROLL: (
             f"applies its gradients of step {step - 1}",
             f"apply their gradients of step {step - 1}",
@@ -122,16 +122,16 @@ def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> s
         ranks = _ranks(sorted({vote.rank for vote in lost}))
         why = f"no live copy of the state of {ranks} (shard {lost[0].shard or 'unnamed'})"
     else:
-        why = "no step of which every shard has a live copy of one lineage"
-    where = "the script's start" if checkpoint is None else f"the checkpoint of step {checkpoint.step}"
+        why = "there is no step at which all shards have a live copy with the same lineage"
+    where = "the start of the script" if checkpoint is None else f"the checkpoint of step {checkpoint.step}"
     return f"{why}: roll back to {where}"
 
 
-MOST_NAMED = 16  # every member sends this text on: of thousands only the runs are named
+MOST_NAMED = 16  # every member sends this text, so longer lists are shortened to ranges
 
 
 def _ranks(ranks: Sequence[int]) -> str:
-    """`ranks` ascending."""
+    """Format ranks, which must be in ascending order."""
     if len(ranks) <= MOST_NAMED:
         return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
     return f"ranks {numbers(ranks, MOST_NAMED, 'others')}"
