@@ -1,4 +1,4 @@
-"""A small hand for the tests of JobMachine: it keeps the time and looks actions up by type."""
+"""Test helpers that drive a `JobMachine` with a fake clock and collect its actions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ A = TypeVar("A", bound=Action)
 
 
 class Job:
-    """One JobMachine on one node, driven by hand."""
+    """A `JobMachine` with a fake clock and a record of its actions."""
 
     def __init__(self, machine: JobMachine) -> None:
         self.machine = machine
@@ -38,7 +38,7 @@ class Job:
         return self.last
 
     def let_time_pass(self, seconds: float) -> list[Action]:
-        """Send every tick that falls due within `seconds`; all their actions."""
+        """Send every tick that is due within `seconds`, and return the resulting actions."""
         until_s, actions = self.now_s + seconds, []
         for _ in range(10_000):
             due_s = self.machine.next_deadline_s(self.now_s)
@@ -46,7 +46,7 @@ class Job:
                 self.now_s = until_s
                 return actions
             actions += self.tell(Ticked(), max(0.0, due_s - self.now_s))
-        raise AssertionError(f"the machine asks for ticks without end: {self.machine.snapshot()}")
+        raise AssertionError(f"the machine requests ticks forever: {self.machine.snapshot()}")
 
     @property
     def generation(self) -> Generation:
@@ -72,7 +72,7 @@ def of(kind: type[A], actions: list[Action]) -> list[A]:
 
 
 def started(world_size: int = 3, spares: int = 1, slots: int | None = None, **config) -> Job:
-    """Agent there, everything parked, generation 0 announced."""
+    """Return a single-node job that has just announced generation 0."""
     job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, **config)))
     job.tell(AgentJoined(node="here", slots=world_size + spares if slots is None else slots))
     for worker in range(world_size + spares):
@@ -82,7 +82,7 @@ def started(world_size: int = 3, spares: int = 1, slots: int | None = None, **co
 
 
 def training(published: int = 5, **config) -> Job:
-    """As `started`, with setup behind it."""
+    """Return a job like `started`, but past setup."""
     job = started(**config)
     job.tell(Progressed(worker=0, generation=0, step=published, published=published))
     return job

@@ -1,4 +1,4 @@
-"""How faults are written and read."""
+"""Parsing and formatting of fault specifications."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from keepstep.core.faults import Fault, fault_from_mapping, parse_fault
 @pytest.mark.parametrize(
     "text", ["rank=2,step=7,at=backward", "rank=0,step=0,at=random", "rank=1,step=3,at=gate,kind=stop"]
 )
-def test_a_fault_reads_back_as_it_is_written(text: str) -> None:
+def test_fault_round_trips(text: str) -> None:
     assert str(parse_fault(text)) == text
 
 
@@ -21,21 +21,21 @@ def test_place_and_kind_have_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
         ("rank=2", "step is missing"),
         ("step=2", "rank is missing"),
         ("rank=-1,step=2", "rank must be a whole number"),
         ("rank=1,step=x", "step must be a whole number"),
-        ("rank=1,step=2,at=lunch", "no place of a step"),
-        ("rank=1,step=2,kind=maim", "no fault"),
-        ("rank=1,step=2,at=update,kind=miss", "for at=gate"),
+        ("rank=1,step=2,at=lunch", "not a position in a step"),
+        ("rank=1,step=2,kind=maim", "not a fault kind"),
+        ("rank=1,step=2,at=update,kind=miss", "requires at=gate"),
         ("rank=1,step=2,rank=3", "given twice"),
         ("rank=1,step=2,where=gate", "unknown name 'where'"),
         ("rank", "not NAME=VALUE"),
         ("", "not NAME=VALUE"),
     ],
 )
-def test_a_wrong_fault_is_refused_in_words(text: str, complaint: str) -> None:
-    with pytest.raises(ValueError, match=complaint):
+def test_invalid_fault_is_rejected_with_a_message(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         parse_fault(text)

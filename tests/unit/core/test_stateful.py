@@ -1,4 +1,4 @@
-"""The machines under arbitrary events: they never fall over, never spin, never give a rank twice."""
+"""Under arbitrary events, the state machines never crash, busy-loop or give a worker two ranks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ any_worker = st.integers(0, 12)
 
 
 class AnyJob(RuleBasedStateMachine):
-    """A controller that hears anything from anybody, true or not."""
+    """A controller that receives arbitrary, possibly false events from any worker."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class AnyJob(RuleBasedStateMachine):
             assert not self.ended, "nothing follows the end of the job"
             match action:
                 case StartWorker():
-                    assert action.worker not in self.started, "a worker's number is given once"
+                    assert action.worker not in self.started, "worker numbers are never reused"
                     self.started.add(action.worker)
                 case Persist():
                     json.dumps(dict(action.body))
@@ -79,7 +79,7 @@ class AnyJob(RuleBasedStateMachine):
                     if action.kind == "generation":
                         self.durable.append(action.body["number"])
                         members = set(action.body["ranks"])
-                        assert not members & self.fenced, "who is fenced never comes back"
+                        assert not members & self.fenced, "a fenced worker never rejoins"
                         self.fenced |= self.members - members
                         self.members = members
                 case Announce():
@@ -91,11 +91,11 @@ class AnyJob(RuleBasedStateMachine):
                     self.ended += 1
 
     @rule(worker=any_worker, hot=st.booleans())
-    def parked(self, worker: int, hot: bool) -> None:
+    def became_idle(self, worker: int, hot: bool) -> None:
         self.tell(WorkerIdle(worker=worker, readiness="hot" if hot else "warm"))
 
     @rule(count=st.integers(1, 5))
-    def all_park(self, count: int) -> None:
+    def all_become_idle(self, count: int) -> None:
         for worker in sorted(self.started)[-count:]:
             self.tell(WorkerIdle(worker=worker, readiness="warm"))
 
@@ -108,7 +108,7 @@ class AnyJob(RuleBasedStateMachine):
         self.tell(WorkerSuspected(worker=worker, reason="stopped"))
 
     @rule(worker=any_worker, generation=st.integers(0, 5))
-    def complained(self, worker: int, generation: int) -> None:
+    def failure_reported(self, worker: int, generation: int) -> None:
         self.tell(FailureReported(worker=worker, generation=generation, reason="closed"))
 
     @rule(worker=any_worker, generation=st.integers(0, 5), step=st.integers(0, 5))
@@ -116,7 +116,7 @@ class AnyJob(RuleBasedStateMachine):
         self.tell(Progressed(worker=worker, generation=generation, step=step, published=step))
 
     @rule(worker=any_worker, generation=st.integers(0, 5), goal=st.none() | st.integers(0, 5))
-    def verdict(self, worker: int, generation: int, goal: int | None) -> None:
+    def recovery_planned(self, worker: int, generation: int, goal: int | None) -> None:
         self.tell(
             RecoveryPlanned(
                 worker=worker,
@@ -156,18 +156,18 @@ class AnyJob(RuleBasedStateMachine):
             self.now_s = due_s
             self.tell(Ticked())
         else:
-            raise AssertionError("the machine asks for ticks without end")
+            raise AssertionError("the machine requests ticks forever")
         self.now_s = max(self.now_s, until_s)
 
     @precondition(lambda self: not self.ended)
     @rule()
-    def controller_comes_back(self) -> None:
+    def controller_restarts(self) -> None:
         self.machine = JobMachine.resume(self.machine.config, self.ledger)
         alive = tuple(sorted(self.started))
         self.tell(AgentJoined(node="n", slots=5, workers=alive))
 
     @invariant()
-    def the_picture_is_json(self) -> None:
+    def snapshot_is_json(self) -> None:
         if hasattr(self, "machine"):
             json.dumps(self.machine.snapshot())
 
@@ -177,7 +177,7 @@ TestAnyJob.settings = settings(max_examples=60, stateful_step_count=40, deadline
 
 
 class AnyWorker(RuleBasedStateMachine):
-    """One worker beside an honest twin that is always one gate ahead or level, and any interrupts."""
+    """One worker under arbitrary interrupts, with a correct replica that is level or one step ahead."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -193,7 +193,7 @@ class AnyWorker(RuleBasedStateMachine):
         actions = self.machine.step(event)
         if before[1] and not isinstance(event, BlockEnded):
             assert not any(isinstance(a, Connect | CastVote) for a in actions), (
-                "masked: nothing turns it round"
+                "no recovery starts in a masked phase"
             )
             assert self.machine.lineage == before[0]
         for action in actions:
@@ -218,7 +218,7 @@ class AnyWorker(RuleBasedStateMachine):
 
     @precondition(lambda self: self.on(WorkerPhase.GATE))
     @rule()
-    def gate_passes(self) -> None:
+    def barrier_passes(self) -> None:
         self.take(GatePassed())
 
     @precondition(lambda self: self.on(WorkerPhase.UPDATE, WorkerPhase.ROLL))
@@ -270,7 +270,7 @@ class AnyWorker(RuleBasedStateMachine):
             self.take(CollectiveFailed(reason="the source is gone"))
 
     @invariant()
-    def it_claims_exactly_what_was_applied(self) -> None:
+    def lineage_matches_the_applied_updates(self) -> None:
         if not self.machine.has_state:
             return
         lineage = Lineage()

@@ -1,4 +1,4 @@
-"""What the guarantee counts, and as what: each failure is one that the shipped machine went through and wrote down."""
+"""Failure classification and guarantee reports, mostly from ledgers written by the real `JobMachine`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BEGAN_S = datetime(2026, 3, 1, tzinfo=UTC).timestamp()
 
 
 def lines_of(job: Job, began_s: float = BEGAN_S) -> list[Line]:
-    """What its ledger holds, an entry a second."""
+    """Return the job's ledger entries, timed one second apart."""
     written = [action for action in job.past if isinstance(action, Persist)]
     return [(n, began_s + n, entry.kind, entry.body) for n, entry in enumerate(written, 1)]
 
@@ -47,7 +47,7 @@ def killed_and_rebuilt(status: int = -9, **more: Any) -> Job:
 
 
 def rolled_back() -> Job:
-    """No live copy was left: every rank started again, and trains."""
+    """Return a job that lost its last live copy, restarted all ranks and resumed training."""
     job = training(published=40, spares=1)
     job.die(1, step=40, published=40)
     job.let_time_pass(0.5)
@@ -62,7 +62,7 @@ def rolled_back() -> Job:
     return job
 
 
-def test_a_killed_rank_that_was_rebuilt_cost_no_progress() -> None:
+def test_rebuilt_rank_is_resolved_without_lost_steps() -> None:
     found = only(killed_and_rebuilt())
     assert (found.outcome, found.counted, found.supported, found.resolved) == (
         *(Outcome.REPLICA, True, True),
@@ -84,7 +84,7 @@ def test_a_killed_rank_that_was_rebuilt_cost_no_progress() -> None:
         (None, {}, Cause.UNKNOWN, "low"),
     ],
 )
-def test_the_exit_status_tells_a_cause_but_never_takes_a_failure_out(
+def test_exit_status_sets_the_cause_but_never_excludes_a_failure(
     status: int, more: dict[str, Any], cause: Cause, confidence: str
 ) -> None:
     found = only(killed_and_rebuilt(status, **more))
@@ -92,7 +92,7 @@ def test_the_exit_status_tells_a_cause_but_never_takes_a_failure_out(
     assert found.counted and found.supported
 
 
-def test_the_scripts_own_exception_is_a_failure_that_is_not_supported() -> None:
+def test_script_exception_counts_but_is_not_supported() -> None:
     job = training(published=7)
     job.tell(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
     job.die(1, 1)
@@ -102,7 +102,7 @@ def test_the_scripts_own_exception_is_a_failure_that_is_not_supported() -> None:
     assert found.steps_lost == 7 and found.at_most
 
 
-def test_a_refusal_in_the_midst_of_training_is_not_put_on_the_script() -> None:
+def test_usage_error_is_unsupported_only_during_setup() -> None:
     early, late = training(published=2), training(published=900)
     for job in (early, late):
         job.tell(UsageRejected(worker=0, message="no"))
@@ -118,19 +118,19 @@ def same_failure(status: int) -> Job:
     return job
 
 
-def test_the_same_end_on_several_slots_is_the_scripts_own_but_sigkill_is_sent_by_somebody() -> None:
+def test_repeated_failure_on_several_slots_blames_the_script_unless_sigkill() -> None:
     segfault, killed = only(same_failure(-11)), only(same_failure(-9))
     assert (segfault.cause, segfault.confidence) == (Cause.SOFTWARE, "high") and not segfault.supported
     assert killed.supported and killed.outcome is Outcome.LOST and not killed.resolved
 
 
-def test_the_same_end_on_one_slot_alone_may_be_its_gpus_and_has_to_be_resolved() -> None:
+def test_repeated_failure_on_one_slot_stays_supported() -> None:
     job = training(spares=0)
     while job.machine.state.over is None:
         job.die(job.generation.ranks[1], -11, step=5, published=5)
         job.let_time_pass(0.5)
         for worker in job.machine.state.members.alive():
-            if worker.number > 2:  # started on the dead one's slot, as there is no other
+            if worker.number > 2:  # started on the dead worker's slot, the only free one
                 job.tell(WorkerIdle(worker=worker.number, readiness="warm"))
     [failure] = history_of(job).failures
     victims = [victim["worker"] for victim in failure.victims]
@@ -139,7 +139,7 @@ def test_the_same_end_on_one_slot_alone_may_be_its_gpus_and_has_to_be_resolved()
     assert (found.counted, found.supported, found.resolved, found.confidence) == (True, True, False, "medium")
 
 
-def test_a_rollback_is_not_resolved_and_its_steps_are_paid() -> None:
+def test_rollback_is_unresolved_and_counts_lost_steps() -> None:
     found = only(rolled_back())
     assert (found.outcome, found.counted, found.supported) == (Outcome.ROLLBACK, True, True)
     assert not found.resolved and found.steps_lost == 40 and found.at_most
@@ -155,22 +155,20 @@ def test_a_rollback_is_not_resolved_and_its_steps_are_paid() -> None:
         ("degraded", Outcome.DEGRADED, False),
         ("rollback", Outcome.ROLLBACK, False),
         ("unresolved", Outcome.LOST, False),
-        ("what a later version calls it", Outcome.LOST, False),
+        ("value from a later version", Outcome.LOST, False),
     ],
 )
-def test_how_it_ended_decides_whether_it_is_resolved(
-    resolution: str, outcome: Outcome, resolved: bool
-) -> None:
+def test_resolution_determines_the_outcome(resolution: str, outcome: Outcome, resolved: bool) -> None:
     body = {"number": 1, "cause": "death", "resolution": resolution, "total_s": 1.0}
     found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.outcome, found.resolved) == (outcome, resolved)
-    # Nor is it resolved when a finished step was lost, more than one was begun again, or bits differ.
+    # A lost step, more than one recomputed step or an inexact recovery also makes it unresolved.
     for price in ({"steps_lost": 1}, {"steps_recomputed": 2}, {"bit_exact": False}):
         costly = Recorded(number=1, time_s=0.0, entries=[1], incident=body | price, closed=True)
         assert not classify(costly).resolved
 
 
-def test_who_stops_the_job_has_not_made_it_fail() -> None:
+def test_requested_stop_is_not_a_failure() -> None:
     stopped = training()
     stopped.tell(StopRequested(signal="SIGTERM", hard=True))
     stopped.let_time_pass(60)
@@ -181,7 +179,7 @@ def test_who_stops_the_job_has_not_made_it_fail() -> None:
     torn_down.tell(StopRequested(signal="SIGTERM", hard=True))
     torn_down.let_time_pass(60)
     assert not only(torn_down).counted
-    # A worker that had died before is another matter.
+    # A worker that died before the stop still counts.
     given_up = training(spares=0)
     given_up.die(0, -9)
     given_up.tell(StopRequested(signal="SIGINT", hard=True))
@@ -190,9 +188,7 @@ def test_who_stops_the_job_has_not_made_it_fail() -> None:
 
 
 @pytest.mark.parametrize(("stuck_s", "failed"), [(1.0, False), (45.0, True)])
-def test_a_move_that_got_stuck_is_a_failure_though_somebody_ended_the_job(
-    stuck_s: float, failed: bool
-) -> None:
+def test_stuck_migration_counts_even_if_the_job_is_stopped(stuck_s: float, failed: bool) -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     job.let_time_pass(stuck_s)
@@ -204,7 +200,7 @@ def test_a_move_that_got_stuck_is_a_failure_though_somebody_ended_the_job(
     assert found.counted is failed and found.outcome is Outcome.LOST
 
 
-def test_a_move_by_hand_is_no_failure() -> None:
+def test_manual_migration_is_not_a_failure() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     for worker in (0, 1, 2, 3):
@@ -222,7 +218,7 @@ def test_a_move_by_hand_is_no_failure() -> None:
         ("straggler", "slow_rank", Cause.HARDWARE, False),
     ],
 )
-def test_a_move_ahead_of_a_failure_counts_when_the_machine_itself_warned(
+def test_policy_migration_counts_unless_it_is_for_a_straggler(
     source: str, kind: str, cause: Cause, counted: bool
 ) -> None:
     job = killed_and_rebuilt()
@@ -238,7 +234,7 @@ def test_a_move_ahead_of_a_failure_counts_when_the_machine_itself_warned(
 
 
 @pytest.mark.parametrize("dead", [0, 1])
-def test_a_death_during_a_planned_move_is_what_the_incident_is_about(dead: int) -> None:
+def test_death_during_migration_becomes_the_incident_cause(dead: int) -> None:
     job = training(spares=2)
     ready(job, prepare(job, 1))
     job.die(dead, -15, step=6)
@@ -251,7 +247,7 @@ def test_a_death_during_a_planned_move_is_what_the_incident_is_about(dead: int) 
     assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, Outcome.REPLICA, True)
 
 
-def test_a_target_that_dies_before_the_switch_is_no_ranks_death_and_nobodys_wish() -> None:
+def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
     job = training(spares=1)
     told = prepare(job, 1)
     ready(job, told)
@@ -265,9 +261,7 @@ def test_a_target_that_dies_before_the_switch_is_no_ranks_death_and_nobodys_wish
 
 
 @pytest.mark.parametrize(("dead", "cause"), [(0, Cause.HOST), (1, Cause.HARDWARE)])
-def test_the_signal_for_which_a_rank_moves_explains_that_ranks_death_and_no_others(
-    dead: int, cause: Cause
-) -> None:
+def test_migration_signal_explains_only_the_migrating_ranks_death(dead: int, cause: Cause) -> None:
     job = training(spares=2)
     ready(job, prepare(job, 1))
     why = job.machine.state.moves.by_rank[1].reason
@@ -279,7 +273,7 @@ def test_the_signal_for_which_a_rank_moves_explains_that_ranks_death_and_no_othe
     assert only(job).cause is cause
 
 
-def test_a_rank_given_up_for_a_signal_has_that_signal_as_its_cause() -> None:
+def test_policy_rebuild_takes_its_cause_from_the_signal() -> None:
     job = training(spares=1)
     job.tell(
         SignalSeen(
@@ -291,7 +285,7 @@ def test_a_rank_given_up_for_a_signal_has_that_signal_as_its_cause() -> None:
     assert found.outcome is Outcome.OPEN and not found.counted
 
 
-def test_a_connection_that_failed_is_the_networks() -> None:
+def test_failed_connection_is_a_network_failure() -> None:
     job = training()
     complain(job, 0)
     job.let_time_pass(5)
@@ -302,7 +296,7 @@ def test_a_connection_that_failed_is_the_networks() -> None:
     assert (found.cause, found.outcome, found.resolved) == (Cause.NETWORK, Outcome.RECONNECTED, True)
 
 
-def test_a_ledger_that_falls_silent_tells_of_a_failure() -> None:
+def test_abandoned_ledger_counts_as_a_failure() -> None:
     lines = lines_of(training())
     assert not read_history(lines, lines[-1][1] + SILENT_S / 2).failures
     [failure] = read_history(lines, lines[-1][1] + 2 * SILENT_S).failures
@@ -322,7 +316,7 @@ def corrected(job: Job, **body: Any) -> Classified:
     return classify(read_history([*lines, (99, BEGAN_S + 99, "note", note)], BEGAN_S + 99).failures[0])
 
 
-def test_a_correction_puts_a_failure_into_the_figure_and_never_takes_one_out() -> None:
+def test_correction_can_only_worsen_the_rate() -> None:
     assert not only(same_failure(-11)).supported
     assert corrected(same_failure(-11), cause="hardware").supported
     assert corrected(same_failure(-9), cause="software of the user").supported
@@ -330,7 +324,7 @@ def test_a_correction_puts_a_failure_into_the_figure_and_never_takes_one_out() -
     assert not corrected(rolled_back(), resolved=True).resolved
 
 
-def test_a_correction_takes_no_failure_out_and_a_move_that_went_wrong_is_one() -> None:
+def test_corrected_migration_can_become_a_failure_but_not_stop_being_one() -> None:
     moved = {"number": 1, "cause": "migration", "reason": "asked for", "resolution": "moved", "total_s": 0.1}
 
     def found(by: str, *corrections: dict[str, Any]) -> Classified:
@@ -351,7 +345,7 @@ def test_a_correction_takes_no_failure_out_and_a_move_that_went_wrong_is_one() -
 
 
 @pytest.mark.parametrize(("node", "cause"), [("here", Cause.HARDWARE), ("there", Cause.HOST)])
-def test_the_kernel_of_the_victims_own_node_names_the_cause_and_no_others(node: str, cause: Cause) -> None:
+def test_only_kernel_logs_of_the_victims_node_set_the_cause(node: str, cause: Cause) -> None:
     line = "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus"
     nodes = [{"node": node, "folder": f"evidence/incident-1/{node}", "notable": [line]}, {"node": "silent"}]
     note = {"about": "evidence", "incident": 1, "blame": {"kind": "nobody"}, "nodes": nodes}
@@ -382,7 +376,7 @@ def test_the_kernel_of_the_victims_own_node_names_the_cause_and_no_others(node: 
         ({"cause": "later"}, {}, Cause.UNKNOWN, "low"),
     ],
 )
-def test_the_first_evidence_that_applies_names_the_cause(
+def test_first_matching_evidence_sets_the_cause(
     incident: dict[str, Any], more: dict[str, Any], cause: Cause, confidence: str
 ) -> None:
     victim = {"worker": 1, "rank": 1, "status": -9, "cause": "death"}
@@ -391,23 +385,23 @@ def test_the_first_evidence_that_applies_names_the_cause(
         Recorded(number=1, time_s=0.0, entries=[1], incident=body | incident, closed=True, **more)
     )
     assert (found.cause, found.confidence) == (cause, confidence)
-    assert found.counted and found.supported, "only the script's own failure leaves the figure"
+    assert found.counted and found.supported, "only script failures are excluded"
 
 
-def test_a_rank_that_its_agent_asked_to_move_was_the_schedulers() -> None:
+def test_migration_requested_by_the_agent_is_a_scheduler_failure() -> None:
     evidence = {"moves": [{"by": "its agent"}]}
     body = {"number": 1, "cause": "migration", "resolution": "moved", "evidence": evidence}
     found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.cause, found.counted) == (Cause.SCHEDULER, True)
 
 
-def test_what_was_only_observed_did_not_have_to_be_resolved() -> None:
+def test_observed_failure_is_not_supported() -> None:
     body = {"number": 1, "cause": "death", "resolution": "observed"}
     found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.outcome, found.counted, found.supported) == (Outcome.OBSERVED, True, False)
 
 
-# ---- the figures ----------------------------------------------------------------------------------
+# ---- reports -------------------------------------------------------------------------------------
 
 
 def script_failed() -> Job:
@@ -423,7 +417,7 @@ def counted(terms: Terms, *jobs: tuple[Callable[[], Job], float], until_days: fl
     return report(histories, terms, 0.0, until_s, until_s)
 
 
-def test_both_denominators_stand_side_by_side() -> None:
+def test_report_has_rates_for_all_and_for_supported_failures() -> None:
     found = counted(
         Terms(),
         *((killed_and_rebuilt, day) for day in (0, 1, 2)),
@@ -437,7 +431,7 @@ def test_both_denominators_stand_side_by_side() -> None:
     assert [one["counted"] for one in found["incidents"]] == [True] * 5
 
 
-def test_each_contract_year_is_judged_by_itself_from_any_day_on() -> None:
+def test_contract_years_are_evaluated_separately_from_the_start_date() -> None:
     start_s = datetime(2026, 2, 28, tzinfo=UTC).timestamp()
     found = counted(
         Terms(target=0.9, credit=0.3, start_s=start_s),
@@ -455,7 +449,7 @@ def test_each_contract_year_is_judged_by_itself_from_any_day_on() -> None:
     ]
 
 
-def test_the_time_asked_for_cuts_no_contract_year() -> None:
+def test_report_period_does_not_truncate_contract_years() -> None:
     histories = [
         history_of(make(), BEGAN_S + days * DAY_S)
         for make, days in (
@@ -473,19 +467,19 @@ def test_the_time_asked_for_cuts_no_contract_year() -> None:
     assert last["years"] == whole["years"][1:]
 
 
-def test_a_contract_that_begins_on_a_leap_day_has_years_as_well() -> None:
+def test_contract_can_start_on_a_leap_day() -> None:
     start_s = datetime(2024, 2, 29, tzinfo=UTC).timestamp()
     years = counted(Terms(start_s=start_s), (killed_and_rebuilt, 0), until_days=1)["years"]
     assert [year["from"] for year in years] == ["2024-02-29", "2025-02-28", "2026-02-28"]
 
 
-def test_only_failures_that_began_in_the_time_asked_for_count() -> None:
+def test_only_failures_within_the_report_period_count() -> None:
     histories = [history_of(killed_and_rebuilt(), BEGAN_S + day * DAY_S) for day in range(4)]
     found = report(histories, Terms(), BEGAN_S + 0.5 * DAY_S, BEGAN_S + 2.5 * DAY_S, BEGAN_S + 9 * DAY_S)
     assert found["total"]["failures"] == 2 and found["jobs"]["all"] == 2
 
 
-def test_a_lost_node_counts_in_uptime_until_a_worker_runs_there_again() -> None:
+def test_lost_node_is_down_until_a_worker_starts_on_it() -> None:
     node = {"about": "node", "node": "n1", "slots": 1}
     victim = {"worker": 1, "rank": 1, "node": "n1", "cause": "node", "step": 1}
     lost = {"number": 1, "cause": "node", "reason": "n1 is lost", "victims": [victim]}

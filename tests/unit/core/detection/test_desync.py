@@ -1,4 +1,4 @@
-"""The guilty rank: named by counting, whoever else waits; nobody is named when nobody stood outside."""
+"""Finding the rank that is missing from a collective, and blaming no rank if none is."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from keepstep.core.detection.desync import CallView, GroupView, RankView, find_o
 
 
 def group(label: str, place: int, *operations: str, open_last: bool = True, size: int = 4) -> GroupView:
-    """A view whose calls are `operations`, numbered from 1; the last one still open."""
+    """Return a view with the calls `operations`, numbered from 1. By default the last one is open."""
     calls = tuple(
         CallView(sequence=n, operation=name, bytes=8, open=open_last and n == len(operations))
         for n, name in enumerate(operations, 1)
@@ -22,7 +22,7 @@ def rank(number: int, *groups: GroupView, phase: str = "STEP", step: int = 9, **
     return RankView(rank=number, worker=number, step=step, phase=phase, groups=groups, **more)  # type: ignore[arg-type]
 
 
-def test_the_rank_that_did_not_enter_is_named_with_place_and_group() -> None:
+def test_missing_rank_is_named_with_its_group_and_code_location() -> None:
     views = [rank(n, group("0-1-2-3", n, *["allreduce"] * 3)) for n in (0, 1, 3)]
     views.append(rank(2, group("0-1-2-3", 2, *["allreduce"] * 2), at="data.py:41 in load"))
     found = find_outsider(views)
@@ -33,8 +33,8 @@ def test_the_rank_that_did_not_enter_is_named_with_place_and_group() -> None:
     )
 
 
-def test_a_rank_that_waits_itself_is_not_blamed() -> None:
-    """0 and 1 wait in their pair's group; 1's partner in the other group is the one outside."""
+def test_waiting_rank_is_not_blamed() -> None:
+    """Rank 0 waits for rank 1, which waits for rank 3 in another group."""
     views = [
         rank(0, group("0-1", 0, "allreduce", size=2), group("0-2", 0, size=2)),
         rank(1, group("0-1", 1, size=2), group("1-3", 0, "allgather", size=2)),
@@ -43,39 +43,39 @@ def test_a_rank_that_waits_itself_is_not_blamed() -> None:
     ]
     found = find_outsider(views)
     assert found.ranks == (3,)
-    assert "rank 0" in found.text or "more waited" in found.text
+    assert "rank 0" in found.text or "waited indirectly" in found.text
 
 
-def test_calls_that_are_over_though_nobody_noted_it_blame_nobody() -> None:
-    """Everybody has entered the open call: then nobody was missing."""
+def test_open_call_that_all_ranks_entered_blames_no_rank() -> None:
     views = [rank(n, group("0-1", n, "allreduce", "allreduce", size=2)) for n in (0, 1)]
     assert find_outsider(views).kind == "nobody"
 
 
-def test_the_gate_counts_as_a_collective_of_all() -> None:
+def test_commit_barrier_counts_as_a_collective_of_all_ranks() -> None:
     views = [rank(n, phase="GATE", step=41) for n in (0, 1)] + [rank(2, phase="STEP", step=41, state="T")]
     found = find_outsider(views)
     assert found.ranks == (2,)
     assert found.text == (
-        "rank 2 had not entered the gate of step 41, in which 2 ranks waited; its process was stopped"
+        "rank 2 had not entered the commit barrier of step 41, in which 2 ranks waited; its process "
+        "was stopped"
     )
-    assert "every rank was in the gate" in find_outsider(views[:2]).text
+    assert "all ranks reached the commit barrier" in find_outsider(views[:2]).text
 
 
-def test_a_rank_that_has_passed_the_gate_is_not_missing_in_it() -> None:
+def test_rank_past_the_commit_barrier_is_not_missing() -> None:
     assert find_outsider([rank(0, phase="GATE", step=4), rank(1, phase="UPDATE", step=4)]).kind == "nobody"
     assert find_outsider([rank(0, phase="GATE", step=4), rank(1, phase="STEP", step=5)]).kind == "nobody"
 
 
-def test_differing_operations_at_one_number_are_the_scripts_mistake() -> None:
+def test_different_operations_are_a_mismatch() -> None:
     views = [rank(n, group("0-1-2", n, "allreduce", "broadcast", size=3)) for n in (0, 1)]
     views.append(rank(2, group("0-1-2", 2, "allreduce", "allreduce", size=3), at="train.py:7"))
     found = find_outsider(views)
     assert found.kind == "mismatch" and found.ranks == (2,) and found.sequence == 2
-    assert "rank 2 called all_reduce of 8 bytes, ranks 0, 1 broadcast of 8 bytes" in found.text
+    assert "rank 2 called all_reduce of 8 bytes but ranks 0, 1 called broadcast of 8 bytes" in found.text
 
 
-def test_differing_sizes_count_where_sizes_must_agree() -> None:
+def test_different_sizes_are_a_mismatch_only_if_they_must_agree() -> None:
     def view(number: int, operation: str, size: int) -> RankView:
         calls = (CallView(sequence=1, operation=operation, bytes=size, open=True),)
         only = GroupView(identity="g", label="g", size=2, group_rank=number, entered=1, calls=calls)
@@ -95,7 +95,7 @@ def test_ranks_that_wait_for_each_other_are_a_deadlock() -> None:
     assert "rank 0 waits in all_reduce #1 of group 0-1#0 for rank 1" in found.text
 
 
-def test_a_receive_is_waited_for_until_the_other_side_sends() -> None:
+def test_unmatched_receive_blames_the_sender() -> None:
     receives = GroupView(
         identity="g",
         label="0-1",
@@ -110,7 +110,7 @@ def test_a_receive_is_waited_for_until_the_other_side_sends() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_too_few_views_say_so(count: int) -> None:
+def test_fewer_than_two_views_cannot_be_compared(count: int) -> None:
     assert "too few" in find_outsider([rank(n) for n in range(count)]).text
 
 

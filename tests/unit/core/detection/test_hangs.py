@@ -1,4 +1,4 @@
-"""Promises of the judgement: who is given up, and above all who is not."""
+"""Hang detection: which workers are suspected, and which must not be."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def watch(
 
 
 def paced(step_s: float, hang_timeout_s: float | None = 10.0) -> VitalsMachine:
-    """A machine that has seen ten steps of `step_s` by worker 9, just before time 0."""
+    """Return a detector that has seen worker 9 run ten steps of `step_s`, ending at time 0."""
     machine = VitalsMachine(VitalsConfig(hang_timeout_s=hang_timeout_s))
     for tick in range(int(10 * step_s / LOOK_S) + 1):
         past_s = tick * LOOK_S
@@ -52,59 +52,59 @@ def test_a_stopped_worker_is_suspected_after_half_a_second() -> None:
     assert found.worker == 1 and found.since_s == 0 and "stopped (state T) for 0.5 s" in found.reason
 
 
-def test_a_suspicion_that_lasts_is_told_again() -> None:
+def test_lasting_suspicion_is_repeated() -> None:
     assert len(watch(lambda t: still(state="T"), 13)) == 3
 
 
-def test_a_stop_that_ends_early_is_forgotten() -> None:
+def test_brief_stop_is_ignored() -> None:
     assert watch(lambda t: still(state="T" if t % 1 < 0.4 else "S"), 9) == []
 
 
-def test_a_debuggers_stop_is_never_a_death() -> None:
+def test_debugger_stop_is_never_suspected() -> None:
     assert watch(lambda t: still(state="t"), 100, paced(0.1)) == []
 
 
-def test_silence_while_others_wait_is_suspected_after_the_hang_timeout() -> None:
+def test_inactive_worker_is_suspected_after_the_hang_timeout() -> None:
     [found] = watch(lambda t: still(), 12, paced(0.1))
     assert "no CPU, I/O or collective" in found.reason
     assert watch(lambda t: still(), 9.9, paced(0.1)) == []
 
 
-def test_the_limit_follows_the_jobs_own_pace() -> None:
+def test_default_timeout_scales_with_the_step_time() -> None:
     assert watch(lambda t: still(), 790, paced(40.0, None)) == []
     assert len(watch(lambda t: still(), 804, paced(40.0, None))) == 1
 
 
-def test_silence_while_nobody_waits_is_nobodys_business() -> None:
+def test_inactivity_is_ignored_while_no_rank_waits() -> None:
     assert watch(lambda t: still(others_wait=False), 1000, paced(0.1)) == []
 
 
 @pytest.mark.parametrize("moving", ["cpu_s", "io_bytes", "collectives"])
-def test_whoever_computes_reads_or_communicates_is_only_slow(moving: str) -> None:
+def test_cpu_io_or_collective_activity_counts_as_progress(moving: str) -> None:
     rate = {"cpu_s": 0.5, "io_bytes": 1e6, "collectives": 1.0}[moving]
     kind = float if moving == "cpu_s" else int
     assert watch(lambda t: still(**{moving: kind(10 + rate * t)}), 120, paced(0.1)) == []
 
 
-def test_a_heartbeat_threads_crumbs_are_no_progress() -> None:
+def test_heartbeat_thread_activity_is_not_progress() -> None:
     assert watch(lambda t: still(cpu_s=5 + 0.001 * t, io_bytes=int(20 * t)), 30, paced(0.1))
 
 
 @pytest.mark.parametrize("phase", ["ASIDE", "SETUP"])
-def test_rank_zero_may_save_for_half_a_minute(phase: str) -> None:
+def test_setup_and_aside_phases_get_the_longer_timeout(phase: str) -> None:
     assert watch(lambda t: still(phase=phase), 60, paced(0.1)) == []
 
 
-def test_a_process_in_the_kernels_hands_gets_the_long_patience() -> None:
+def test_uninterruptible_io_gets_the_longer_timeout() -> None:
     assert watch(lambda t: still(state="D"), 60, paced(0.1)) == []
 
 
 @pytest.mark.parametrize("phase", ["WAITING", "PARKED", "DONE"])
-def test_who_only_waits_itself_is_not_suspected(phase: str) -> None:
+def test_idle_phases_are_never_suspected(phase: str) -> None:
     assert watch(lambda t: still(phase=phase), 1000, paced(0.1)) == []
 
 
-def test_time_that_nobody_watched_counts_for_nothing() -> None:
+def test_gap_between_samples_resets_detection() -> None:
     machine = paced(0.1)
     machine.step([still(state="T")], 0.1)
     assert machine.step([still(state="T")], 3600.0) == []
@@ -137,19 +137,19 @@ def test_progress_refutes_a_suspicion() -> None:
     assert not has_resumed(corrupt, still(step=1))
 
 
-def test_the_one_behind_in_collectives_is_waited_for() -> None:
+def test_worker_with_fewer_collectives_is_waited_for() -> None:
     assert waited_for({0: 8, 1: 7, 2: 8}) == {1}
     assert waited_for({0: 8, 1: 8}) == frozenset()
     assert waited_for({}) == frozenset()
 
 
-def test_a_limit_under_ten_seconds_is_refused() -> None:
-    with pytest.raises(ValueError, match="slow is not dead"):
+def test_floor_under_ten_seconds_is_rejected() -> None:
+    with pytest.raises(ValueError, match="slow workers would be killed"):
         VitalsConfig(floor_s=5)
 
 
-def test_who_lets_a_compiler_or_simulators_work_for_it_is_slow_and_no_death() -> None:
-    """Though itself it only waits; a monitor beside it, which uses some of a core all the time, is no excuse."""
+def test_busy_child_processes_count_as_progress() -> None:
+    """A compiler at full load counts. A monitor that always uses a little CPU does not."""
     for share, suspected in ((1.0, False), (0.05, True)):
         machine = paced(0.1)
         found = []

@@ -1,4 +1,4 @@
-"""Silence is called when an agent is silent, and never for the listener's own absence."""
+"""Heartbeat timeouts are reported for silent agents, and never because the controller was paused."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def said(**last_s: float) -> dict[str, Agent]:
 
 
 def watch_until(watch: SilenceWatch, end_s: float, start_s: float = 0.0, **last_s: float) -> list[object]:
-    """Look ten times a second; nobody says anything."""
+    """Check ten times a second while no agent sends anything."""
     found: list[object] = []
     for tenth in range(int(start_s * 10), int(end_s * 10) + 1):
         found += watch.step(said(**last_s), tenth / 10)
     return found
 
 
-def test_a_silent_agent_is_called_once_and_called_back() -> None:
+def test_missed_and_resumed_heartbeats_are_reported() -> None:
     watch = SilenceWatch()
     assert watch_until(watch, 1.0, a=0.0, b=0.9) == []
     (event,) = watch_until(watch, 1.5, 1.1, a=0.0, b=1.0)
@@ -38,38 +38,38 @@ def test_a_silent_agent_is_called_once_and_called_back() -> None:
     assert watch.step(said(a=1.6, b=1.5), 1.7) == []
 
 
-def test_a_silence_that_lasts_is_told_again_once_a_second() -> None:
+def test_missed_heartbeat_is_repeated_every_second() -> None:
     found = watch_until(SilenceWatch(), 4.5, a=0.0)
     silences = [event.silent_s for event in found if isinstance(event, HeartbeatMissed)]
     assert silences == pytest.approx([1.1, 2.1, 3.1, 4.1], abs=0.11)
 
 
-def test_an_agent_is_doubted_once_ahead_of_its_silence() -> None:
+def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
     watch = SilenceWatch(doubt_s=0.3)
     assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
     assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [HeartbeatLate(node="a")]
     assert isinstance(watch.step(said(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
     assert watch.step(said(a=1.15, b=1.1), 1.2) == [HeartbeatResumed(node="a")]
-    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "another silence"
+    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "a second outage"
 
 
-def test_a_listener_that_was_stopped_calls_nobody_silent() -> None:
+def test_controller_pause_restarts_the_timers() -> None:
     watch = SilenceWatch()
     watch_until(watch, 1.0, a=0.9)
-    assert watch.step(said(a=0.9), 6.0) == [], "five seconds that were ours"
+    assert watch.step(said(a=0.9), 6.0) == [], "the controller was paused for five seconds"
     assert watch_until(watch, 7.0, 6.1, a=0.9) == []
     (event,) = watch_until(watch, 7.2, 7.1, a=0.9)
     assert isinstance(event, HeartbeatMissed) and event.silent_s < 1.2
 
 
-def test_a_listener_that_was_stopped_still_knows_who_had_been_silent() -> None:
+def test_controller_pause_keeps_track_of_silent_agents() -> None:
     watch = SilenceWatch()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step(said(a=0.0), 9.0) == []
     assert watch.step(said(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
 
 
-def test_who_shall_speak_seldom_may_be_silent_longer() -> None:
+def test_longer_heartbeat_interval_extends_the_timeout() -> None:
     watch = SilenceWatch(timeout_s=1.0)
     heard = {"a": Agent(heard_s=0.0, heartbeat_s=1.0)}
     for tenth in range(41):
@@ -81,10 +81,10 @@ def test_an_agent_that_disconnects_is_forgotten() -> None:
     watch = SilenceWatch()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step({}, 1.6) == []
-    assert watch.step(said(a=1.65), 1.7) == [], "it is back on another connection: no news of silence"
+    assert watch.step(said(a=1.65), 1.7) == [], "a new connection is not a resumed heartbeat"
 
 
-def test_two_thousand_agents_speak_once_a_second_and_few_four_times() -> None:
+def test_intervals_grow_with_the_number_of_agents() -> None:
     assert [heartbeat_s(count) for count in (0, 1, 500, 1000, 2000, 4000)] == [
         0.25,
         0.25,
@@ -93,16 +93,16 @@ def test_two_thousand_agents_speak_once_a_second_and_few_four_times() -> None:
         1.0,
         2.0,
     ]
-    assert [progress_s(count) for count in (0, 40, 200, 2000)] == [0.2, 0.2, 1.0, 10.0], "how far they are"
+    assert [progress_s(count) for count in (0, 40, 200, 2000)] == [0.2, 0.2, 1.0, 10.0], "progress reports"
 
 
-def test_a_timeout_that_makes_no_sense_is_refused() -> None:
+def test_invalid_timeout_is_rejected() -> None:
     for value in (0.0, -1.0, float("inf"), float("nan")):
         with pytest.raises(ValueError, match="heartbeat_timeout_s"):
             SilenceWatch(value)
 
 
-def test_whoever_looks_when_told_to_sees_a_silence_as_it_begins() -> None:
+def test_sleeping_for_the_suggested_pause_detects_a_timeout_promptly() -> None:
     watch, now_s, looks = SilenceWatch(), 0.0, 0
     found: list[object] = []
     while not found:
@@ -112,11 +112,11 @@ def test_whoever_looks_when_told_to_sees_a_silence_as_it_begins() -> None:
     assert seen_s == pytest.approx(3.9, abs=0.3) and looks < 20
 
 
-def test_looks_that_come_too_early_are_left_out_and_nothing_is_missed() -> None:
+def test_skipping_early_checks_misses_no_event() -> None:
     chance, every_look, few_looks = random.Random(3), SilenceWatch(), SilenceWatch()
     last_s, found, left_out = {"a": 0.0, "b": 0.0}, [], 0
     for tenth in range(600):
-        now_s = tenth / 10 + (tenth > 300) * 2.0  # once nobody listened for a while
+        now_s = tenth / 10 + (tenth > 300) * 2.0  # includes one controller pause
         for node in last_s:
             if chance.random() < (0.1 if 100 < tenth < 200 else 0.5):
                 last_s[node] = now_s

@@ -1,4 +1,4 @@
-"""Whole nodes: given up by two independent signs and never by one, and replaced where failures share no cause."""
+"""Nodes are declared lost only on two independent signs, and replaced from other failure domains."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def cluster(
     shards: str = "",
     **config: object,
 ) -> Job:
-    """Nodes with their slots, all joined; as many workers as there are slots; setup is over."""
+    """Return a job past setup, with these nodes and slot counts and one worker on every slot."""
     spares = sum(nodes.values()) - world_size
     job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, nodes=len(nodes), **config)))  # type: ignore[arg-type]
     for name, slots in nodes.items():
@@ -87,10 +87,10 @@ def complain(job: Job, rank: int, generation: int = 0) -> None:
     )
 
 
-# ---- lost, and not lost -----------------------------------------------------------------------------
+# ---- node loss -----------------------------------------------------------------------------------
 
 
-def test_a_node_whose_agent_and_connections_break_together_is_lost_in_half_a_second() -> None:
+def test_disconnect_plus_failure_report_loses_the_node_in_half_a_second() -> None:
     job = two_and_a_spare_node()
     job.tell(AgentDisconnected(node="b", reason="reset"))
     complain(job, 0)
@@ -99,10 +99,10 @@ def test_a_node_whose_agent_and_connections_break_together_is_lost_in_half_a_sec
     assert [place(job, rank) for rank in range(4)] == ["a", "a", "c", "c"]
     (incident,) = job.persisted("incident")
     assert incident["cause"] == "node" and len(job.machine.state.incident.victims) == 2
-    assert "node b is lost: its agent's connection broke, and rank 0: worker" in job.said()
+    assert "node b is lost: its agent disconnected and rank 0: worker" in job.said()
 
 
-def test_an_agent_that_is_restarted_costs_nothing() -> None:
+def test_agent_restart_causes_no_incident() -> None:
     job = two_and_a_spare_node()
     workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
     job.tell(AgentDisconnected(node="b", reason="reset"))
@@ -114,17 +114,17 @@ def test_an_agent_that_is_restarted_costs_nothing() -> None:
     assert of(Announce, job.past)[-1].peers["b"] == "b:8"
 
 
-def test_an_agent_that_never_comes_back_takes_its_node_along() -> None:
+def test_node_is_lost_if_its_agent_never_reconnects() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
     job.tell(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
     job.let_time_pass(29.9)
     assert job.generation.number == 0
     job.let_time_pass(0.2)
-    assert job.generation.number == 1 and "did not come back within 30 s" in job.said()
+    assert job.generation.number == 1 and "did not reconnect within 30 s" in job.said()
 
 
-def test_a_node_that_is_lost_when_all_steps_are_finished_is_not_waited_for_for_ever() -> None:
+def test_job_ends_if_a_node_is_lost_after_the_last_step() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
     job.tell(WorkerFinished(worker=0, step=5, generation=0))
     job.tell(AgentDisconnected(node="b", reason="reset"))
@@ -134,11 +134,11 @@ def test_a_node_that_is_lost_when_all_steps_are_finished_is_not_waited_for_for_e
     assert not of(EndJob, job.past)
     job.let_time_pass(30.0)
     (end,) = of(EndJob, job.past)
-    assert "what the script does there after its loop" in job.said() and end.exit_code == 0
+    assert "its code after the training loop did not run" in job.said() and end.exit_code == 0
     assert job.generation.number == 0
 
 
-def test_a_silent_node_that_nobody_reaches_is_lost() -> None:
+def test_silent_unreachable_node_is_lost() -> None:
     job = two_and_a_spare_node()
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     probes = of(Probe, job.last)
@@ -148,31 +148,31 @@ def test_a_silent_node_that_nobody_reaches_is_lost() -> None:
     assert job.generation.number == 1 and "a, c cannot reach it either" in job.said()
 
 
-def test_a_silent_node_that_was_asked_about_ahead_is_lost_at_once() -> None:
+def test_node_probed_in_advance_is_lost_at_the_heartbeat_timeout() -> None:
     job = two_and_a_spare_node()
     job.let_time_pass(10.0)
     job.tell(HeartbeatLate(node="b"))
     answer(job, "silent")
     job.let_time_pass(0.3)
-    assert job.generation.number == 0 and "node b" not in job.said(), "it may yet be heard"
+    assert job.generation.number == 0 and "node b" not in job.said(), "its heartbeat may still arrive"
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.let_time_pass(0.05)
     assert job.generation.number == 1 and "a, c cannot reach it either" in job.said()
 
 
-def test_what_was_found_out_in_an_earlier_silence_does_not_count() -> None:
+def test_probes_from_an_earlier_outage_are_ignored() -> None:
     job = two_and_a_spare_node()
     job.let_time_pass(10.0)
     job.tell(HeartbeatLate(node="b"))
     answer(job, "silent")
-    job.let_time_pass(5.0)  # it spoke meanwhile
+    job.let_time_pass(5.0)  # its heartbeats resumed meanwhile
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     assert of(Probe, job.last)
     job.let_time_pass(0.05)
     assert job.generation.number == 0
 
 
-def test_a_silent_node_that_one_node_reaches_is_only_busy() -> None:
+def test_silent_node_is_kept_if_any_probe_reaches_it() -> None:
     job = two_and_a_spare_node()
     for silent_s in range(1, 30):
         job.tell(HeartbeatMissed(node="b", silent_s=float(silent_s)))
@@ -187,7 +187,7 @@ def test_a_silent_node_that_one_node_reaches_is_only_busy() -> None:
 @pytest.mark.parametrize(
     ("shards", "trains_on", "lost"), [("xyxy", False, True), ("xyxy", True, False), ("xxyy", False, False)]
 )
-def test_a_frozen_node_is_lost_when_the_job_stands_and_its_state_lives_elsewhere(
+def test_frozen_node_is_lost_if_training_stalls_and_its_state_is_replicated(
     shards: str, trains_on: bool, lost: bool
 ) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards=shards)
@@ -200,14 +200,14 @@ def test_a_frozen_node_is_lost_when_the_job_stands_and_its_state_lives_elsewhere
     assert job.generation.number == lost
 
 
-def test_probes_that_nobody_answers_prove_nothing() -> None:
+def test_probes_without_results_do_not_lose_a_node() -> None:
     job = two_and_a_spare_node()
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.let_time_pass(60.0)
     assert job.generation.number == 0
 
 
-def test_a_silent_node_whose_ranks_train_on_is_not_lost() -> None:
+def test_silent_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node()
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     worker = job.generation.ranks[0]
@@ -217,7 +217,7 @@ def test_a_silent_node_whose_ranks_train_on_is_not_lost() -> None:
     assert job.generation.number == 0
 
 
-def test_steps_that_were_told_late_do_not_speak_for_a_silent_node_for_ever() -> None:
+def test_late_progress_reports_protect_a_silent_node_only_briefly() -> None:
     job = two_and_a_spare_node()
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
@@ -228,7 +228,7 @@ def test_steps_that_were_told_late_do_not_speak_for_a_silent_node_for_ever() -> 
     assert job.generation.number == 1
 
 
-def test_a_complaint_waits_for_the_case_of_a_suspect_node_but_not_for_long() -> None:
+def test_failure_report_is_held_briefly_for_a_suspect_node() -> None:
     job = two_and_a_spare_node(suspect_hold_s=0.8)
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     complain(job, 0)
@@ -236,11 +236,13 @@ def test_a_complaint_waits_for_the_case_of_a_suspect_node_but_not_for_long() -> 
     assert job.generation.number == 0
     answer(job, "refused")
     job.let_time_pass(0.1)
-    assert job.generation.number == 1 and job.generation.ranks == (0, 1, 2, 3)  # same map: no death is known
-    assert "connection reset; no death is known, but the agent of b is away" in job.said()
+    assert job.generation.number == 1 and job.generation.ranks == (0, 1, 2, 3)  # no known death
+    assert (
+        "connection reset; no worker is known to have died, but the agent of b is unreachable" in job.said()
+    )
 
 
-def test_workers_of_a_lost_node_that_comes_back_are_ended_and_never_play_again() -> None:
+def test_replaced_workers_are_killed_when_their_node_rejoins() -> None:
     job = two_and_a_spare_node()
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
@@ -256,7 +258,7 @@ def test_workers_of_a_lost_node_that_comes_back_are_ended_and_never_play_again()
     assert fresh and not set(old) & set(job.generation.members)
 
 
-def test_a_node_that_is_heard_after_it_was_given_up_has_to_join_anew() -> None:
+def test_lost_node_must_rejoin_when_its_heartbeats_resume() -> None:
     job = two_and_a_spare_node()
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
@@ -267,7 +269,7 @@ def test_a_node_that_is_heard_after_it_was_given_up_has_to_join_anew() -> None:
     assert not of(DropAgent, job.last)
 
 
-def test_a_node_that_joins_late_gets_the_spares_that_are_missing() -> None:
+def test_missing_spares_start_on_a_node_that_joins_later() -> None:
     job = two_and_a_spare_node()
     job.tell(AgentLost(node="b", reason="gone"))
     job.let_time_pass(0.1)
@@ -275,13 +277,13 @@ def test_a_node_that_joins_late_gets_the_spares_that_are_missing() -> None:
     job.let_time_pass(60.0)  # no slot is free
     told = of(Announce, job.tell(AgentJoined(node="d", slots=3, peer="d:7")))
     assert told[-1].peers["d"] == "d:7" and told[-1].peers["a"] == "a:7", (
-        "a spare there asks others for its rank's past"
+        "a spare there needs the peer addresses to fetch its rank's state"
     )
     job.let_time_pass(10.0)
     assert [order.node for order in of(StartWorker, job.past)].count("d") == 2
 
 
-def test_a_controller_that_stood_still_gives_nobody_up_for_it() -> None:
+def test_controller_pause_loses_no_node() -> None:
     job = two_and_a_spare_node()
     job.tell(AgentDisconnected(node="b", reason="reset"))
     answer(job, "reached")
@@ -292,7 +294,7 @@ def test_a_controller_that_stood_still_gives_nobody_up_for_it() -> None:
     assert job.generation.number == 0 and not job.persisted("incident")
 
 
-def test_a_node_that_trains_on_without_its_agent_is_not_given_up() -> None:
+def test_disconnected_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
     job.tell(AgentDisconnected(node="b", reason="reset"))
     for step in range(10, 60):
@@ -303,19 +305,19 @@ def test_a_node_that_trains_on_without_its_agent_is_not_given_up() -> None:
     assert job.generation.number == 0
 
 
-def test_a_machine_that_is_cut_after_its_agent_died_is_noticed() -> None:
+def test_partition_after_an_agent_died_is_detected() -> None:
     job = two_and_a_spare_node()
     job.tell(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
     job.let_time_pass(3.0)
     asked = len(of(Probe, job.past))
-    assert asked >= 6  # two nodes are asked every second
+    assert asked >= 6  # two nodes probe it every second
     answer(job, "silent")
     job.let_time_pass(0.5)
     assert job.generation.number == 1
 
 
-def test_the_only_living_state_is_never_given_up_for_silence() -> None:
+def test_silent_node_with_all_the_state_is_kept() -> None:
     job = cluster({"a": 2, "c": 2}, world_size=2, shards="xy")
     job.tell(HeartbeatMissed(node="a", silent_s=1.0))
     answer(job, "silent")
@@ -323,7 +325,7 @@ def test_the_only_living_state_is_never_given_up_for_silence() -> None:
     assert job.generation.number == 0
 
 
-def test_a_worker_that_comes_back_before_its_heir_goes_on() -> None:
+def test_worker_that_rejoins_before_it_is_replaced_keeps_its_rank() -> None:
     job = cluster({"a": 1, "b": 2}, world_size=3, shards="xyz", max_restarts=0)
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
     job.tell(AgentLost(node="b", reason="gone"))
@@ -342,7 +344,7 @@ def test_spares_on_a_silent_node_are_not_chosen() -> None:
     assert place(job, 0) == "d"
 
 
-def test_keepers_of_two_thousand_nodes_are_chosen_in_a_moment() -> None:
+def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
     nodes = {f"node{number}": 1 for number in range(2048)}
     racks = {name: f"rack{number // 16}" for number, name in enumerate(nodes)}
     job = cluster(nodes, world_size=2040, racks=racks)
@@ -354,7 +356,7 @@ def test_keepers_of_two_thousand_nodes_are_chosen_in_a_moment() -> None:
     assert all(racks[node] != racks[keeper] for node, keeper in found.items())
 
 
-# ---- who goes where -----------------------------------------------------------------------------------
+# ---- placement -----------------------------------------------------------------------------------
 
 
 def test_ranks_follow_the_names_of_nodes_and_spare_nodes_come_last() -> None:
@@ -378,12 +380,12 @@ def test_a_spare_in_another_rack_comes_first_when_a_node_is_lost() -> None:
     assert place(job, 0) == "d"  # c shares the rack of a, the node that was lost
 
 
-def test_a_spare_on_a_node_without_a_twin_comes_before_an_older_one_beside_it() -> None:
+def test_spare_away_from_replicas_is_preferred_to_an_older_one() -> None:
     job = cluster({"a": 1, "b": 2, "c": 1}, world_size=2, shards="xx")
     assert [spare.node for spare in job.machine.state.spares()] == ["b", "c"]
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
-    assert place(job, 0) == "c" and "all live on" not in job.said()
+    assert place(job, 0) == "c" and "all run on" not in job.said()
 
 
 def test_a_spare_in_another_rack_comes_first_when_a_worker_dies_alone() -> None:
@@ -393,21 +395,21 @@ def test_a_spare_in_another_rack_comes_first_when_a_worker_dies_alone() -> None:
     assert place(job, 0) == "d"  # c is older, and in the rack where rank 0 died
 
 
-def test_a_living_twins_rack_is_avoided_before_that_of_a_worker_that_died() -> None:
+def test_avoiding_a_replicas_rack_outranks_avoiding_the_dead_workers_rack() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, racks=RACKS, shards="xx")
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
     assert place(job, 0) == "c"
 
 
-def test_twins_on_one_node_are_told() -> None:
+def test_replicas_on_one_node_cause_a_warning() -> None:
     job = cluster({"a": 1, "b": 2}, world_size=2, shards="xx")
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
-    assert "hold the same state and all live on b" in job.said()
+    assert "hold the same state and all run on b" in job.said()
 
 
-def test_records_are_kept_in_another_rack_and_evenly() -> None:
+def test_backup_nodes_are_balanced_and_in_other_racks() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=4, racks=RACKS)
     announce = of(Announce, job.past)[-1]
     assert all(RACKS[node] != RACKS[keeper] for node, keeper in announce.keepers.items())
@@ -425,7 +427,7 @@ def test_the_store_is_never_on_a_node_that_is_not_connected() -> None:
     assert job.generation.number == 1 and job.generation.store != "a"
 
 
-def test_a_recovery_does_not_wait_for_ranks_whose_agent_is_gone() -> None:
+def test_recovery_stops_waiting_for_a_disconnected_node_only_if_it_is_replaceable() -> None:
     job = two_and_a_spare_node(node_stalled_s=3.0)
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
@@ -435,7 +437,7 @@ def test_a_recovery_does_not_wait_for_ranks_whose_agent_is_gone() -> None:
     job.let_time_pass(4.0)
     assert (
         job.generation.number == 1
-    )  # one spare is left, and two ranks live there: their agent is waited for
+    )  # one spare cannot replace two ranks, so the recovery waits for their agent
     job = cluster({"a": 2, "b": 1, "c": 2}, world_size=3, shards="xxx")
     job.die(job.generation.ranks[0])
     job.let_time_pass(0.1)
@@ -467,17 +469,17 @@ def test_a_node_does_not_move_whole_when_spares_are_too_few() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
     job.die(job.generation.ranks[2])
     job.let_time_pass(0.1)
-    assert place(job, 3) == "b" and "takes 2 spares, 1 are there" in job.said()
+    assert place(job, 3) == "b" and "2 spares are needed, 1 are available" in job.said()
 
 
-def test_a_later_controller_knows_the_nodes() -> None:
+def test_restarted_controller_restores_the_nodes() -> None:
     job = two_and_a_spare_node()
     entries = [action for action in job.past if isinstance(action, Persist)]
     later = JobMachine.resume(job.machine.config, entries)
     assert {node["node"] for node in later.snapshot()["nodes"]} == {"a", "b", "c"}
 
 
-def test_a_later_controller_knows_which_ranks_are_twins() -> None:
+def test_restarted_controller_restores_the_replica_sets() -> None:
     job = cluster({"a": 2, "b": 2}, world_size=4, shards="xyxy")
     for rank, shard in enumerate("xyxy"):
         job.tell(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
@@ -495,9 +497,7 @@ def test_a_later_controller_knows_which_ranks_are_twins() -> None:
         ),
     ],
 )
-def test_a_spare_that_was_due_while_its_node_was_away_is_started_when_that_is_back(
-    away: Event, back: Event
-) -> None:
+def test_missing_spare_starts_when_its_node_is_reachable_again(away: Event, back: Event) -> None:
     job = two_and_a_spare_node()
     job.die(4)
     job.tell(away)

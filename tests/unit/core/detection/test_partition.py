@@ -1,4 +1,4 @@
-"""A node that is heard and reaches nobody is given up, but only when it alone is cut off and nothing goes with it."""
+"""A connected node is declared lost only if it alone is partitioned and its state has other copies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MISSED = ReachabilityChanged(node="b", answered=False)
 
 
 def call_the_roll(job: Job, *parts: str) -> None:
-    """b reports. `parts`: nodes that reach each other."""
+    """Have node b report a partition, and answer the probes. Nodes in the same part reach each other."""
     for probe in of(Probe, job.tell(MISSED)):
         together = any(probe.by in part and probe.node in part for part in parts)
         job.tell(ProbeAnswered(node=probe.node, by=probe.by, outcome="reached" if together else "silent"))
@@ -28,36 +28,38 @@ def is_lost_at_its_next_report(job: Job) -> bool:
 @pytest.mark.parametrize(
     ("parts", "lost"),
     [(("acd",), True), ((), False), (("abd",), False), (("ac", "bd"), False)],
-    ids=["it alone", "the whole network", "its keeper", "two halves"],
+    ids=["only this node", "the whole network", "only its backup node", "two halves"],
 )
-def test_it_depends_on_what_is_cut_off(parts: tuple[str, ...], lost: bool) -> None:
+def test_node_is_lost_only_if_it_alone_is_partitioned(parts: tuple[str, ...], lost: bool) -> None:
     job = cluster(dict.fromkeys("abcd", 2), world_size=4, shards="xyxy")
     call_the_roll(job, *parts)
     assert is_lost_at_its_next_report(job) == lost
-    assert bool(of(DropAgent, job.tell(ReachabilityChanged(node="b", answered=True)))) == lost, "to join anew"
+    assert bool(of(DropAgent, job.tell(ReachabilityChanged(node="b", answered=True)))) == lost, (
+        "it must rejoin"
+    )
 
 
-def test_the_last_copy_is_waited_for() -> None:
+def test_partitioned_node_with_the_last_copy_is_kept() -> None:
     job = cluster(dict.fromkeys("abc", 2), world_size=4, shards="xxyy")
     call_the_roll(job, "ac")
     assert not is_lost_at_its_next_report(job)
 
 
-def test_a_node_whose_ranks_train_on_stays() -> None:
+def test_partitioned_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node()
     call_the_roll(job, "ac")
     job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
     assert not is_lost_at_its_next_report(job)
 
 
-def test_answers_from_an_earlier_cut_do_not_count() -> None:
+def test_probes_from_an_earlier_partition_are_ignored() -> None:
     job = two_and_a_spare_node()
     call_the_roll(job, "ac")
     job.tell(ReachabilityChanged(node="b", answered=True))
     assert not is_lost_at_its_next_report(job)
 
 
-def test_when_all_report_few_are_asked_about() -> None:
+def test_probes_are_limited_when_all_nodes_report() -> None:
     nodes = {f"n{number}": 1 for number in range(200)}
     job = cluster(nodes, world_size=200)
     for name in nodes:

@@ -1,4 +1,4 @@
-"""Who computes more slowly than the others is found from noisy steps, and nobody is accused by chance."""
+"""Stragglers are detected in noisy step times, without false positives."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ WINDOW, STEP_S = 100, 0.1
 
 
 class Fleet:
-    """Four ranks a node; steps take 0.1 s, longer or shorter for all together and for each alone, with hiccups."""
+    """Four ranks per node, with 0.1 s steps, shared and per-rank noise, and occasional spikes."""
 
     def __init__(self, ranks: int, seed: int = 0, noise: float = 0.05) -> None:
         self.book, self.random, self.noise = Stragglers(), random.Random(seed), noise
         self.ranks, self.steps, self.now_s = ranks, 0, 0.0
 
     def window(self, slow: Mapping[int, float]) -> dict[int, SignalSeen]:
-        """What is said of each rank after 100 steps more; `slow`: by how much a rank is slower."""
+        """Run 100 more steps and return each rank's signal. `slow` maps ranks to their relative slowdown."""
         self.steps, self.now_s = self.steps + WINDOW, self.now_s + WINDOW * STEP_S
         common = [STEP_S * self.random.lognormvariate(0, self.noise) for _ in range(WINDOW)]
         nodes: dict[str, list[ComputeTimed]] = {}
@@ -50,7 +50,7 @@ class Fleet:
 
 
 def accused(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[int]:
-    """Whoever is called slow after any of the windows."""
+    """Return the ranks reported as slow after any of the windows."""
     return {
         rank
         for _ in range(windows)
@@ -61,7 +61,7 @@ def accused(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[in
 
 @pytest.mark.parametrize("ranks", [2, 3, 8])
 @pytest.mark.parametrize(("slow", "found"), [(0.05, 0.7), (0.10, 1.0), (0.15, 1.0)])
-def test_a_slow_rank_is_found_and_nobody_else(ranks: int, slow: float, found: float) -> None:
+def test_only_the_slow_rank_is_reported(ranks: int, slow: float, found: float) -> None:
     said = [accused(Fleet(ranks, seed), {1: slow}) for seed in range(20)]
     assert set().union(*said) == {1}
     assert sum(map(bool, said)) >= found * len(said)
@@ -70,18 +70,18 @@ def test_a_slow_rank_is_found_and_nobody_else(ranks: int, slow: float, found: fl
 @pytest.mark.parametrize(
     ("ranks", "noise", "seeds"), [(2, 0.05, 100), (3, 0.2, 100), (8, 0.05, 100), (40, 0.1, 10)]
 )
-def test_where_nobody_is_slow_nobody_is_accused(ranks: int, noise: float, seeds: int) -> None:
+def test_noise_causes_no_false_positives(ranks: int, noise: float, seeds: int) -> None:
     assert not any(accused(Fleet(ranks, seed, noise), {}) for seed in range(seeds))
 
 
-def test_one_window_is_not_enough_and_one_that_is_fine_ends_it() -> None:
+def test_two_consecutive_slow_windows_are_required() -> None:
     fleet = Fleet(8)
     told = [fleet.window({1: slow})[1] for slow in (0.0, 0.3, 0.0, 0.3, 0.3, 0.0)]
     assert [signal.severity for signal in told] == ["info", "info", "info", "info", "warn", "info"]
-    assert told[4].value == pytest.approx(1.3, abs=0.05) and told[4].detail.startswith("computes 0.1")
+    assert told[4].value == pytest.approx(1.3, abs=0.05) and told[4].detail.startswith("compute time 0.1")
 
 
-def test_the_same_steps_told_again_are_no_second_window_and_a_new_player_begins_anew() -> None:
+def test_repeated_report_is_not_a_new_window_and_a_new_worker_resets_the_count() -> None:
     book, (fast, slow) = Stragglers(), (one(0, 0.1), one(1, 0.2))
     for _ in range(5):
         assert {signal.severity for signal in book.compare("n0", [fast, slow], 1.0)} == {"info"}
@@ -95,14 +95,14 @@ def test_the_same_steps_told_again_are_no_second_window_and_a_new_player_begins_
     ]
 
 
-def test_a_rank_alone_is_compared_with_nobody_and_old_times_are_forgotten() -> None:
+def test_single_rank_is_not_compared_and_old_reports_expire() -> None:
     book = Stragglers()
     assert book.compare("n0", [one(0, 0.1)], 0.0) == []
     assert len(book.compare("n1", [one(1, 0.1)], 1.0)) == 1
     assert book.compare("n1", [one(1, 0.1, 200)], STALE_S + 0.5) == []
 
 
-def test_a_difference_of_microseconds_is_no_slowness() -> None:
+def test_tiny_absolute_difference_is_ignored() -> None:
     book = Stragglers()
     for steps in (100, 200, 300):
         told = book.compare("n0", [one(0, 0.001, steps), one(1, 0.002, steps)], float(steps))

@@ -1,4 +1,4 @@
-"""Who is given up on an agent's suspicion, and who only waits."""
+"""Which suspected workers the controller kills, and which it waits for."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def suspicion(worker: int, state: str = "S") -> WorkerSuspected:
     return WorkerSuspected(worker=worker, reason=reason, evidence={"state": state})
 
 
-def test_survivors_may_be_silent_while_a_rank_waits_for_a_spare_to_start() -> None:
-    """A spare on a busy machine takes longer to start than a survivor may otherwise be silent."""
+def test_blocked_survivors_are_not_killed_while_a_spare_starts() -> None:
+    """On a busy machine, starting a spare can take longer than the hang timeout."""
     job = training(spares=0, slots=4)
     job.die(1)
     job.let_time_pass(5)
@@ -26,30 +26,30 @@ def test_survivors_may_be_silent_while_a_rank_waits_for_a_spare_to_start() -> No
     job.let_time_pass(1)
     (announce,) = of(Announce, job.past)[1:]
     assert announce.generation.ranks == (0, 3, 2)
-    assert of(KillWorker, job.tell(suspicion(2)))[0].worker == 2, "now nothing excuses it"
+    assert of(KillWorker, job.tell(suspicion(2)))[0].worker == 2, "the wait is over"
 
 
-def test_a_stopped_survivor_is_given_up_also_while_a_rank_waits() -> None:
+def test_stopped_survivor_is_killed_even_while_a_spare_starts() -> None:
     job = training(spares=0, slots=5)
     job.die(1)
     job.let_time_pass(5)
     assert of(KillWorker, job.tell(suspicion(2, state="T")))[0].worker == 2
 
 
-def test_what_holds_the_last_copy_is_waited_for_while_it_is_stopped() -> None:
-    """All ranks were stopped: one of them has to be continued."""
+def test_stopped_worker_with_the_last_copy_is_not_killed() -> None:
+    """If all ranks are stopped, one of them must be kept so that it can be continued."""
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     first, last = job.generation.ranks
     assert of(KillWorker, job.tell(suspicion(first, state="T")))[0].worker == first
     stopped_s = job.now_s
-    for _ in range(3):  # as its agent tells again
+    for _ in range(3):  # its agent repeats the report
         job.let_time_pass(5)
         assert not of(KillWorker, job.tell(replace(suspicion(last, state="T"), first_evidence_s=stopped_s)))
-    assert job.said().count(f"worker {last} is stopped, and nobody else has its state") == 1
-    assert of(KillWorker, job.tell(suspicion(last))), "one that hangs will not be continued"
+    assert job.said().count(f"worker {last} is stopped and holds the only copy of its state") == 1
+    assert of(KillWorker, job.tell(suspicion(last))), "a hung worker cannot be continued"
 
 
-def test_the_last_copy_is_waited_for_no_longer_than_a_spare() -> None:
+def test_wait_for_the_last_copy_ends_at_the_spare_timeout() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xy")
     first, _ = job.generation.ranks
     event = replace(suspicion(first, state="T"), first_evidence_s=job.now_s)

@@ -1,4 +1,4 @@
-"""Deputies of a controller: whatever is lost, late or killed, no two controllers rely on different entries."""
+"""Ledger replication and election: no two controllers commit different entries, whatever fails."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, R
 NODES = ("a", "b", "c", "d", "e")
 
 
-def test_two_of_three_settle_an_entry() -> None:
+def test_two_of_three_voters_commit_an_entry() -> None:
     council = Council(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
     assert council.settled(3) and not council.settled(4)
-    assert Council().settled(100), "alone it needs nobody"
+    assert Council().settled(100), "a single voter is a majority"
 
 
-def test_seats_change_one_by_one_and_only_where_most_remain_able() -> None:
+def test_membership_changes_one_voter_at_a_time_and_keeps_a_quorum() -> None:
     council = Council()
     seen = []
     for wanted, able, gone in (
@@ -40,12 +40,12 @@ def test_seats_change_one_by_one_and_only_where_most_remain_able() -> None:
         seen.append("".join(council.deputies))
     assert seen == ["", "a", "ab", "ab", "b", "bc", "bcd", "cd", "c", ""]
     heir = Council(seat="a", seats=(FIRST_SEAT, "a", "b"))
-    assert heir.next_seats((), "b", ()) == ("a", "b"), "not the one that is able"
+    assert heir.next_seats((), "b", ()) == ("a", "b"), "the responsive follower stays"
     stuck = Council(seats=(FIRST_SEAT, "a", "b"))
-    assert stuck.next_seats((), (), "ab") is None, "whoever comes back first must still be asked"
+    assert stuck.next_seats((), (), "ab") is None, "no change without a responsive majority"
 
 
-def test_most_deputies_play_ranks() -> None:
+def test_at_most_half_of_the_followers_have_no_ranks() -> None:
     found = [
         ("", "xyz"),
         ("a", ""),
@@ -65,7 +65,7 @@ def order(*hashes: str, term: int = 1, after: int = 0, before: str = "", whole: 
     )
 
 
-def test_a_deputy_takes_what_fits_and_says_what_it_has() -> None:
+def test_follower_appends_matching_entries_and_reports_its_length() -> None:
     deputy = Deputy("a")
     assert deputy.keep(order("1", "2")) == AppendEntriesReply(ok=True, term=1, length=2, head="2")
     assert deputy.keep(order("4", after=3, before="3")) == AppendEntriesReply(
@@ -77,18 +77,18 @@ def test_a_deputy_takes_what_fits_and_says_what_it_has() -> None:
         "an old controller"
     )
     assert deputy.keep(order("2'", after=1, before="1", term=2)).ok
-    assert deputy.hashes == ["1", "2'", "3'"], "an order that came late takes nothing away"
+    assert deputy.hashes == ["1", "2'", "3'"], "a late request does not truncate"
     assert deputy.keep(order("2'", after=1, before="1", term=3)).ok
-    assert deputy.hashes == ["1", "2'"], "a new controller knows of no third entry"
+    assert deputy.hashes == ["1", "2'"], "the new controller has no third entry"
 
 
-def test_another_job_in_the_same_place_begins_anew() -> None:
+def test_different_ledger_resets_the_follower() -> None:
     deputy = Deputy("a", Promise(ledger="earlier", term=7, kept_term=7, seats=("a",)), ("x",))
     assert deputy.keep(order("1")).ok
     assert deputy.hashes == ["1"] and deputy.promise.term == 1
 
 
-def test_a_vote_goes_to_one_who_lacks_nothing_once_a_term_and_not_while_the_controller_is_there() -> None:
+def test_vote_requires_a_complete_ledger_a_lost_controller_and_no_recent_vote() -> None:
     a, b = Deputy("a"), Deputy("b")
     a.keep(order("1"))
     b.keep(order("1", "2"))
@@ -96,15 +96,17 @@ def test_a_vote_goes_to_one_who_lacks_nothing_once_a_term_and_not_while_the_cont
     trial = b.ballot(trial=True)
     assert not a.votes_for(trial, alone=False, now_s=0)
     assert a.votes_for(trial, alone=True, now_s=0)
-    assert (a.promise.term, b.promise.term) == (1, 1), "a trial binds nobody"
+    assert (a.promise.term, b.promise.term) == (1, 1), "a pre-vote changes no term"
     assert a.votes_for(b.ballot(trial=False), alone=True, now_s=0)
     other = Deputy("c", Promise(ledger="l", term=2, kept_term=1, seats=("a", "b", "c")), ("1", "2"))
-    assert not a.votes_for(other.ballot(trial=False), alone=True, now_s=5), "its choice is on its way"
+    assert not a.votes_for(other.ballot(trial=False), alone=True, now_s=5), (
+        "it has just voted for another candidate"
+    )
     assert a.votes_for(other.ballot(trial=False), alone=True, now_s=60)
-    assert not Deputy("d").votes_for(trial, alone=True, now_s=0), "it has no seat"
+    assert not Deputy("d").votes_for(trial, alone=True, now_s=0), "it is not a voter"
 
 
-def test_who_held_a_later_controllers_whole_ledger_beats_a_longer_copy_of_an_earlier_one() -> None:
+def test_newer_term_wins_over_a_longer_ledger() -> None:
     older, newer = Deputy("a"), Deputy("b")
     older.keep(order("1", "2", "3"))
     newer.keep(order("1", "2'", term=2))
@@ -112,7 +114,7 @@ def test_who_held_a_later_controllers_whole_ledger_beats_a_longer_copy_of_an_ear
     assert not newer.votes_for(older.ballot(trial=True), alone=True, now_s=0)
 
 
-def test_only_a_whole_ledger_counts_and_a_newer_controller_ends_us() -> None:
+def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
     council = Council(seats=(FIRST_SEAT, "a", "b"))
     deputy = Deputy("a")
     part = order("1", "2", whole=False)
@@ -125,10 +127,10 @@ def test_only_a_whole_ledger_counts_and_a_newer_controller_ends_us() -> None:
     assert council.superseded and not council.settled(2)
 
 
-def test_a_lone_deputy_is_waited_for_only_until_it_knows_that_it_is_alone() -> None:
+def test_single_follower_must_acknowledge_only_the_removal_of_the_other() -> None:
     council = Council()
     council.reseat((FIRST_SEAT, "a"), 3)
-    assert council.settled(9), "it died before a second one had a seat"
+    assert council.settled(9), "it died before a second follower was added"
     council.reseat((FIRST_SEAT, "a", "b"), 10)
     assert not council.settled(10)
     council.held["a"] = 10
@@ -138,14 +140,14 @@ def test_a_lone_deputy_is_waited_for_only_until_it_knows_that_it_is_alone() -> N
     assert council.settled(20)
 
 
-def test_an_order_that_comes_late_brings_no_dismissed_deputy_back() -> None:
+def test_late_request_does_not_restore_a_removed_voter() -> None:
     deputy = Deputy("a")
     deputy.keep(replace(order("1", "2"), seats=(FIRST_SEAT, "a")))
     deputy.keep(order("1"))
     assert deputy.promise.seats == (FIRST_SEAT, "a")
 
 
-def test_where_the_controller_runs_the_copy_is_void() -> None:
+def test_follower_that_gave_up_its_seat_does_not_vote() -> None:
     deputy = Deputy("a")
     deputy.keep(order("1"))
     deputy.give_up_seat()
@@ -153,17 +155,17 @@ def test_where_the_controller_runs_the_copy_is_void() -> None:
     assert not deputy.seated and not deputy.votes_for(other.ballot(trial=True), alone=True, now_s=0)
 
 
-# ---- everything that can go wrong between them --------------------------------------------------------
+# ---- randomized failures -------------------------------------------------------------------------
 
 
 @dataclass
 class Controller:
-    """One controller: its ledger as a chain of hashes, and its council."""
+    """One controller, with its ledger as a chain of hashes."""
 
     council: Council
     ledger: list[str]
     alive: bool = True
-    since: int = field(default=0)  # how many entries it began with
+    since: int = field(default=0)  # initial number of entries
 
     def write(self, content: str) -> None:
         before = self.ledger[-1] if self.ledger else ""
@@ -183,7 +185,7 @@ class Controller:
 
 
 class World:
-    """Controllers and deputies with a network that loses, delays, repeats and reorders."""
+    """Controllers and followers on a network that drops, delays, duplicates and reorders messages."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -200,7 +202,9 @@ class World:
         for one in self.controllers:
             if one.alive and one.council.settled(len(one.ledger)):
                 common = min(len(one.ledger), len(self.relied_on))
-                assert one.ledger[:common] == self.relied_on[:common], "two rely on different entries"
+                assert one.ledger[:common] == self.relied_on[:common], (
+                    "two controllers committed different entries"
+                )
                 self.relied_on = max(self.relied_on, one.ledger, key=len).copy()
 
     def step(self) -> None:
@@ -225,7 +229,7 @@ class World:
                 self.orders.append((one, to, one.order(after, self.random.choice((2, 1000, 1000)))))
 
     def among(self, waiting: Sequence[object]) -> int:
-        """Mostly one of the newest; any other is late."""
+        """Pick a message to deliver, usually one of the newest."""
         oldest = max(0, len(waiting) - 4) if self.random.random() < 0.8 else 0
         return self.random.randrange(oldest, len(waiting))
 
@@ -233,7 +237,7 @@ class World:
         if self.orders:
             at = self.among(self.orders)
             one, to, order = self.orders[at]
-            if self.random.random() < 0.9:  # else it comes once more
+            if self.random.random() < 0.9:  # otherwise it is duplicated
                 del self.orders[at]
             self.answers.append((one, to, order, self.deputies[to].keep(order)))
 
@@ -264,7 +268,7 @@ class World:
         ballot = candidate.ballot(trial=False)
         if not self.wins(candidate, ballot):
             return
-        assert ledger[: len(self.relied_on)] == self.relied_on, "the new one lacks what was relied on"
+        assert ledger[: len(self.relied_on)] == self.relied_on, "the new controller lacks committed entries"
         self.elections += 1
         candidate.give_up_seat()
         council = Council(seat=candidate.name, term=ballot.term, seats=seats)
@@ -280,7 +284,9 @@ class World:
         return votes >= majority(candidate.promise.seats)
 
     def restart(self) -> None:
-        """An agent: what it has promised is on its disk. Or a controller, which has its ledger, and nobody's word."""
+        """Restart a follower, which keeps its persistent state, and a controller, which keeps only its
+        ledger.
+        """
         deputy = self.deputies[name := self.random.choice(NODES)]
         self.deputies[name] = Deputy(name, deputy.promise, deputy.hashes)
         one = self.random.choice(self.controllers)
@@ -292,7 +298,7 @@ class World:
             one.alive = False
 
 
-def test_no_two_controllers_ever_rely_on_different_entries() -> None:
+def test_no_two_controllers_ever_commit_different_entries() -> None:
     elections = relied_on = 0
     for seed in range(400):
         world = World(seed)
@@ -303,4 +309,4 @@ def test_no_two_controllers_ever_rely_on_different_entries() -> None:
             pytest.fail(f"seed {seed}: {error}")
         elections += world.elections
         relied_on += len(world.relied_on)
-    assert elections > 100 and relied_on > 4000, "they had nothing to quarrel about"
+    assert elections > 100 and relied_on > 4000, "too few elections or commits to be meaningful"

@@ -1,4 +1,4 @@
-"""What a node's workers say at one moment is told as one event, and means the same."""
+"""A batched event from a node is equivalent to its workers' individual events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def reached(worker: int, course: str = "keep") -> RecoveryPlanned:
     )
 
 
-def test_verdicts_told_together_are_the_same_verdicts() -> None:
+def test_batched_recovery_plans_keep_their_contents() -> None:
     together = decode(encode(joined("a", [reached(3), reached(5)])))
     assert isinstance(together, NodeRecoveryPlanned)
     assert dict(together.connected_s) == {3: 0.1 * 3, 5: 0.1 * 5} and dict(together.voted_s) == {
@@ -40,14 +40,14 @@ def test_verdicts_told_together_are_the_same_verdicts() -> None:
     )
 
 
-def test_only_events_that_differ_in_nothing_but_their_worker_are_alike() -> None:
+def test_only_equivalent_events_share_a_batch_key() -> None:
     assert alike(reached(3)) == alike(reached(4)) != alike(reached(3, "receive"))
     assert alike(Resumed(worker=1, generation=1, step=3)) == alike(Resumed(worker=2, generation=1, step=4))
     assert alike(Resumed(worker=1, generation=1, step=3)) != alike(Resumed(worker=2, generation=2, step=3))
     assert joined("a", [reached(3)]) == reached(3)
 
 
-def test_of_a_thousand_ranks_the_verdict_names_the_runs() -> None:
+def test_recovery_plan_abbreviates_many_ranks_as_ranges() -> None:
     lineage = Lineage(digest="x", step=4)
     votes = [
         Vote(
@@ -61,11 +61,11 @@ def test_of_a_thousand_ranks_the_verdict_names_the_runs() -> None:
         for rank in range(1000)
     ]
     reason = verdict(votes).reason
-    assert "ranks 0-499, 501-999 start step 4 again" in reason
+    assert "ranks 0-499, 501-999 retry step 4" in reason
     assert "rank 500 receives state" in reason
 
 
-def test_the_return_of_a_node_closes_an_incident_as_the_return_of_each_member_does() -> None:
+def test_batched_resume_closes_the_incident() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.1)
@@ -73,7 +73,7 @@ def test_the_return_of_a_node_closes_an_incident_as_the_return_of_each_member_do
     job.tell(joined("here", [reached(worker) for worker in job.generation.ranks if worker != 3]))
     assert job.machine.state.incident is not None and job.machine.state.incident.connect_s > 0
     steps = dict.fromkeys(job.generation.ranks[:2], 6)
-    job.tell(NodeResumed(node="here", generation=number, steps={**steps, 99: 6}))  # 99 is nobody
+    job.tell(NodeResumed(node="here", generation=number, steps={**steps, 99: 6}))  # 99 is unknown
     assert job.machine.state.incident is not None
     job.tell(NodeResumed(node="here", generation=number, steps={job.generation.ranks[2]: 6}))
     (body,) = job.persisted("incident_closed")
@@ -81,7 +81,7 @@ def test_the_return_of_a_node_closes_an_incident_as_the_return_of_each_member_do
     assert {member["worker"] for member in body["members"]} == set(job.generation.ranks)
 
 
-def test_a_slot_is_free_again_when_its_worker_has_ended_and_not_before() -> None:
+def test_slot_is_free_only_after_its_worker_has_exited() -> None:
     members = Membership()
     members.offer("a", 2)
     first, second = members.start("a", 0), members.start("a", 1)
@@ -90,10 +90,10 @@ def test_a_slot_is_free_again_when_its_worker_has_ended_and_not_before() -> None
     assert members.free_slots() == []
     first.standing = Standing.EXITED
     assert members.free_slots() == [("a", 0)]
-    first.standing = Standing.PLAYING  # given up with its node, and alive after all
+    first.standing = Standing.PLAYING  # declared lost with its node, but alive
     assert members.of_node("a") == [first, second] and members.free_slots() == []
     second.standing = Standing.EXITED
-    members.offer("a", 1)  # back with fewer slots
+    members.offer("a", 1)  # rejoins with fewer slots
     assert members.free_slots() == []
     first.standing = Standing.EXITED
     assert members.free_slots() == [("a", 0)] and members.of_node("a") == []

@@ -1,4 +1,4 @@
-"""Who hears of the newest generation again: whoever joins, and all when the nodes have changed for them."""
+"""The newest generation is resent to a joining agent, and to all agents when the nodes change."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from tests.unit.core.detection.test_node_failure import cluster, two_and_a_spare
 from tests.unit.core.harness import Job, of
 
 
-def test_a_lost_node_that_kept_records_is_replaced_as_their_keeper_at_once() -> None:
+def test_lost_backup_node_is_replaced_immediately() -> None:
     job = two_and_a_spare_node()
     kept = of(Announce, job.past)[-1].keepers
     assert "c" in kept.values(), "nodes with spares come first"
     told = of(Announce, job.tell(AgentLost(node="c", reason="gone")))
     assert [announce.generation.number for announce in told] == [0]
     assert told[0].keepers == {"a": "b", "b": "a"} and "c" not in told[0].peers
-    assert not of(Announce, job.let_time_pass(60.0)), "told once"
+    assert not of(Announce, job.let_time_pass(60.0)), "announced only once"
 
 
-def test_the_others_are_told_of_a_lost_keeper_while_its_ranks_wait_for_a_spare() -> None:
+def test_lost_backup_node_is_replaced_while_its_ranks_wait_for_a_spare() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1}, world_size=3, shards="xxx")
     keeper = of(Announce, job.past)[-1].keepers["a"]
     job.tell(AgentLost(node=keeper, reason="gone"))
@@ -27,7 +27,7 @@ def test_the_others_are_told_of_a_lost_keeper_while_its_ranks_wait_for_a_spare()
     assert told[-1].generation.number == 0 and told[-1].keepers["a"] not in ("a", keeper)
 
 
-def test_thousands_of_agents_that_come_back_to_a_new_controller_cost_one_message_each() -> None:
+def test_rejoining_a_restarted_controller_costs_one_message_per_agent() -> None:
     job = cluster({f"n{number}": 1 for number in range(200)}, world_size=190)
     kept = of(Announce, job.past)[-1].keepers
     later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
@@ -39,16 +39,16 @@ def test_thousands_of_agents_that_come_back_to_a_new_controller_cost_one_message
     later.let_time_pass(10.0)
     assert messages == 200 and len(of(Announce, later.past)) == 1
     known = of(Announce, later.past)[0]
-    assert known.keepers.keys() == kept.keys(), "whose agents are on their way have keepers, and are some"
+    assert known.keepers.keys() == kept.keys(), "nodes that have yet to rejoin get backup nodes too"
 
 
-def test_many_nodes_that_are_new_are_told_together() -> None:
+def test_announcements_for_new_nodes_are_batched() -> None:
     job = two_and_a_spare_node()
     job.let_time_pass(1.0)
     first = job.tell(AgentJoined(node="d", slots=1, peer="d:7"))
     assert len(of(Announce, first)) == 1
     for name in "efgh":
         [told] = of(AnnounceTo, job.tell(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
-        assert told.node == name and name in told.announce.peers, "whoever joins does not wait"
+        assert told.node == name and name in told.announce.peers, "a joining agent is updated immediately"
     [together] = of(Announce, job.let_time_pass(0.2))
     assert together.peers.keys() == set("abcdefgh")

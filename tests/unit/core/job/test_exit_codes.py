@@ -1,4 +1,4 @@
-"""What the exit code says of a rank that dies when all steps are done: its own work after the loop is the question."""
+"""The job's exit code when a rank dies after the last step, possibly with post-training work undone."""
 
 from __future__ import annotations
 
@@ -28,25 +28,32 @@ def end_of(job: Job) -> EndJob:
 
 
 @pytest.mark.parametrize(
-    ("rank", "phase", "code", "said"),
+    ("rank", "phase", "code", "message"),
     [
         (
             0,
             "GATE",
             137,
-            "rank 0 (worker 0) was ended by SIGKILL in its last gate: what the script does there",
+            "rank 0 (worker 0) was killed by SIGKILL in the final commit barrier: its code after the "
+            "training loop",
         ),
-        (1, "GATE", 0, "rank 1 (worker 1) was ended by SIGKILL in its last gate: what the script does there"),
-        (0, "DONE", 137, "rank 0 (worker 0) was ended by SIGKILL in what the script does after its loop"),
-        (1, "DONE", 137, "rank 1 (worker 1) was ended by SIGKILL in what the script does after its loop"),
-        (0, "", 137, "rank 0 (worker 0) was ended by SIGKILL after its last step"),
+        (
+            1,
+            "GATE",
+            0,
+            "rank 1 (worker 1) was killed by SIGKILL in the final commit barrier: its code after the "
+            "training loop",
+        ),
+        (0, "DONE", 137, "rank 0 (worker 0) was killed by SIGKILL in the code after the training loop"),
+        (1, "DONE", 137, "rank 1 (worker 1) was killed by SIGKILL in the code after the training loop"),
+        (0, "", 137, "rank 0 (worker 0) was killed by SIGKILL after its last step"),
     ],
 )
 @pytest.mark.parametrize("first", [True, False], ids=["first", "last"])
-def test_a_rank_that_dies_when_the_others_have_their_steps(
-    rank: int, phase: str, code: int, said: str, first: bool
+def test_exit_code_when_a_rank_dies_after_the_last_step(
+    rank: int, phase: str, code: int, message: str, first: bool
 ) -> None:
-    """Dying first it opens an incident, which nobody comes back to repair."""
+    """If it dies before the others finish, it opens an incident that cannot be recovered."""
     job = training()
     others = [worker for worker in range(3) if worker != rank]
     if first:
@@ -62,17 +69,17 @@ def test_a_rank_that_dies_when_the_others_have_their_steps(
     assert end.exit_code == code, end.reason
     if code:
         assert end.reason.startswith("training is complete, all 10 steps are committed on every rank, but ")
-        assert said in end.reason and end.reason.endswith(
-            "(work handed to run.finish() is protected: a replacement does it)"
+        assert message in end.reason and end.reason.endswith(
+            "(pass that work to run.finish(), so that a replacement can redo it)"
         )
     else:
         assert end.reason == "all ranks have finished"
-        assert said in job.said() and "so this is no failure" in job.said()
+        assert message in job.said() and "so the job has not failed" in job.said()
     assert [body["resolution"] for body in job.persisted("incident_closed")] == ["after_training"] * first
 
 
-def test_a_replacement_that_passed_the_last_gate_has_made_the_death_good() -> None:
-    """Its `Resumed` may come later than another's word that all is finished."""
+def test_job_succeeds_if_the_replacement_passes_the_final_barrier() -> None:
+    """Its `Resumed` may arrive after another worker's `WorkerFinished`."""
     job = training()
     job.tell(WorkerExited(worker=0, status=KILLED, step=10, phase="GATE"))
     job.let_time_pass(1)
@@ -82,22 +89,22 @@ def test_a_replacement_that_passed_the_last_gate_has_made_the_death_good() -> No
     assert end_of(job).exit_code == 0
 
 
-def test_a_code_of_the_scripts_own_end_is_the_jobs_code() -> None:
+def test_first_failing_exit_status_after_the_loop_is_the_exit_code() -> None:
     job = training()
     finish(job, 0)
     finish(job, 1, status=-signal.SIGSEGV)
     finish(job, 2, status=3)
     end = end_of(job)
     assert end.exit_code == 139
-    assert "rank 1 (worker 1) was ended by SIGSEGV after the end of its loop; rank 2" in end.reason
+    assert "rank 1 (worker 1) was killed by SIGSEGV after its training loop ended; rank 2" in end.reason
     assert "run.finish" not in end.reason, "it would not have helped"
 
 
-def test_a_controller_that_comes_back_still_knows_whose_work_is_missing() -> None:
+def test_restarted_controller_remembers_a_death_after_the_last_step() -> None:
     job = training()
     job.tell(WorkerExited(worker=0, status=KILLED, step=10, phase="DONE"))
     finish(job, 1)
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     again.tell(AgentJoined(node="here", slots=4, exited={0: KILLED, 1: 0, 2: 0, 3: 0}, finished=(1, 2)))
     end = end_of(again)
-    assert end.exit_code == 137 and "rank 0 (worker 0) was ended by SIGKILL" in end.reason
+    assert end.exit_code == 137 and "rank 0 (worker 0) was killed by SIGKILL" in end.reason

@@ -1,4 +1,4 @@
-"""Promises of the controller's machine: how a job starts, and what becomes of a rank whose worker dies."""
+"""`JobMachine`: starting a job and replacing dead workers."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from tests.unit.core.harness import Job, complain, of, started, training
 
-# ---- the start ----------------------------------------------------------------------------------
+# ---- startup -------------------------------------------------------------------------------------
 
 
-def test_all_workers_start_as_spares_and_generation_zero_follows_the_slots() -> None:
+def test_generation_zero_assigns_ranks_in_slot_order() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
     begun = job.tell(AgentJoined(node="here", slots=4))
     assert [(s.worker, s.slot) for s in of(StartWorker, begun)] == [(0, 0), (1, 1), (2, 2)]
@@ -33,7 +33,7 @@ def test_all_workers_start_as_spares_and_generation_zero_follows_the_slots() -> 
     assert announce.generation.store == "here"
 
 
-def test_a_slow_first_slot_does_not_hold_the_start_for_long() -> None:
+def test_slow_first_slot_delays_the_start_only_briefly() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
     job.tell(AgentJoined(node="here", slots=3))
     for worker in (1, 2):
@@ -42,7 +42,7 @@ def test_a_slow_first_slot_does_not_hold_the_start_for_long() -> None:
     assert announce.generation.ranks == (2, 1)
 
 
-def test_spares_stand_by_as_a_rank_that_is_not_zero() -> None:
+def test_spares_warm_up_as_a_nonzero_rank() -> None:
     job = started(world_size=2, spares=2)
     assert {s.worker: s.rehearse_rank for s in of(StandBy, job.past)} == {2: 1, 3: 1}
 
@@ -62,7 +62,7 @@ def test_a_rank_that_skips_init_while_others_call_it_is_an_error() -> None:
     assert end.exit_code == 2 and "without calling keepstep.init()" in end.reason
 
 
-def test_too_few_slots_are_waited_for_and_then_given_up() -> None:
+def test_waiting_for_slots_times_out() -> None:
     job = Job(JobMachine(JobConfig(world_size=3, spare_timeout_s=100)))
     job.tell(AgentJoined(node="here", slots=2))
     actions = job.let_time_pass(101)
@@ -70,10 +70,10 @@ def test_too_few_slots_are_waited_for_and_then_given_up() -> None:
     assert of(EndJob, actions)[0].exit_code == 75
 
 
-# ---- a death ------------------------------------------------------------------------------------
+# ---- worker deaths -------------------------------------------------------------------------------
 
 
-def test_a_dead_rank_goes_to_the_spare_and_everything_is_written_before_it_is_told() -> None:
+def test_spare_replaces_a_dead_rank_and_the_generation_is_persisted_first() -> None:
     job = training()
     job.die(1, step=7, published=6)
     actions = job.let_time_pass(0.02)
@@ -82,7 +82,7 @@ def test_a_dead_rank_goes_to_the_spare_and_everything_is_written_before_it_is_to
     assert job.generation.ranks == (0, 3, 2)
     [announce] = of(Announce, actions)
     assert (
-        "rank 1: worker 1 was ended by SIGKILL at step 7 (generation 0); worker 3 takes over"
+        "rank 1: worker 1 was killed by SIGKILL at step 7 (generation 0); worker 3 takes over"
         in announce.reason
     )
     assert job.persisted("incident")[0]["rank"] == 1
@@ -103,7 +103,7 @@ def test_a_hot_spare_is_preferred() -> None:
     assert job.generation.ranks == (4, 1, 2)
 
 
-def test_a_lost_node_takes_all_its_workers_with_it_in_one_generation() -> None:
+def test_all_ranks_of_a_lost_node_are_replaced_in_one_generation() -> None:
     job = Job(JobMachine(JobConfig(world_size=3, spares=2)))
     job.tell(AgentJoined(node="a", slots=2))
     job.tell(AgentJoined(node="b", slots=3))
@@ -143,17 +143,17 @@ def test_a_death_in_setup_restarts_every_rank_with_new_workers() -> None:
     assert closed["resolution"] == "restarted_in_setup"
 
 
-def test_the_same_failure_at_the_same_step_the_third_time_is_the_scripts_own() -> None:
+def test_third_identical_failure_at_one_step_ends_the_job() -> None:
     job = training(spares=3)
     for worker in (1, 3, 4):
         job.die(worker, status=-11, step=7)
         job.let_time_pass(0.02)
     [end] = of(EndJob, job.past)
-    assert end.exit_code == 139 and "for the 3. time" in end.reason and "SIGSEGV" in end.reason
+    assert end.exit_code == 139 and "occurred 3 times" in end.reason and "SIGSEGV" in end.reason
 
 
-def test_replacements_that_die_in_their_copy_at_different_steps_are_not_the_scripts_own() -> None:
-    """Their pages know of no step yet: each death is one at the step where all ranks stand."""
+def test_replacements_dying_during_transfers_at_different_steps_do_not_end_the_job() -> None:
+    """They have no step of their own yet, so each death is attributed to the published step."""
     job = training(spares=6)
     for published in (6, 9, 12):
         job.die(job.generation.ranks[1], step=published + 1, published=published)
@@ -166,7 +166,7 @@ def test_replacements_that_die_in_their_copy_at_different_steps_are_not_the_scri
     assert [victim["step"] for victim in victims] == [7, 6, 10, 9, 13, 12]
 
 
-def test_failures_at_different_steps_are_not_the_scripts_own() -> None:
+def test_failures_at_different_steps_do_not_end_the_job() -> None:
     job = training(spares=3)
     for step, worker in enumerate((1, 3, 4), start=7):
         job.die(worker, step=step)
@@ -185,7 +185,7 @@ def test_a_death_without_any_spare_uses_the_freed_slot() -> None:
     assert job.generation.ranks == (0, 3, 2)
 
 
-def test_a_killed_rank_is_replaced_at_once_and_its_slot_used_when_the_kernel_has_freed_it() -> None:
+def test_killed_rank_is_replaced_at_once_but_its_slot_is_reused_only_after_exit() -> None:
     job = training(world_size=2, spares=1, slots=3)
     job.die(1, gone=False)
     job.let_time_pass(0.1)
@@ -196,10 +196,10 @@ def test_a_killed_rank_is_replaced_at_once_and_its_slot_used_when_the_kernel_has
     job.die(1)
     [start] = of(StartWorker, job.let_time_pass(10))
     assert start.slot == 1
-    assert len(job.persisted("incident")) == 1 and "was ended by SIGKILL" in job.said()
+    assert len(job.persisted("incident")) == 1 and "was killed by SIGKILL" in job.said()
 
 
-def test_restarts_are_counted_and_then_a_spare_is_waited_for_and_given_up() -> None:
+def test_job_waits_for_a_spare_and_times_out_after_max_restarts() -> None:
     job = training(spares=0, max_restarts=1, spare_timeout_s=100)
     job.die(1, step=3)
     job.let_time_pass(0.02)
@@ -207,9 +207,7 @@ def test_restarts_are_counted_and_then_a_spare_is_waited_for_and_given_up() -> N
     job.die(3, step=4)
     actions = job.let_time_pass(99)
     says = [s.text for s in of(Log, actions)]
-    assert any(
-        "still waiting for a spare for rank 1" in text and "giving up after 100 s" in text for text in says
-    )
+    assert any("still waiting for a spare for rank 1" in text and "(timeout 100 s)" in text for text in says)
     assert sum("still waiting" in text for text in says) == 3
     assert of(EndJob, job.let_time_pass(2))[0].exit_code == 75
 
@@ -218,7 +216,7 @@ def test_restarts_are_counted_and_then_a_spare_is_waited_for_and_given_up() -> N
     ("healthy_s", "steps", "forgiven"),
     [(3600, 100, True), (3500, 10_000, False), (1e6, 99, False)],
 )
-def test_a_restart_is_forgiven_after_an_hour_and_a_hundred_steps_of_training(
+def test_restart_budget_is_renewed_after_an_hour_and_a_hundred_steps(
     healthy_s: float, steps: int, forgiven: bool
 ) -> None:
     job = training(spares=0, max_restarts=1)
@@ -236,7 +234,7 @@ def test_a_restart_is_forgiven_after_an_hour_and_a_hundred_steps_of_training(
     assert job.machine.snapshot()["restarts"] == 1 + forgiven
 
 
-def test_a_restarted_controller_knows_when_the_world_was_started_again() -> None:
+def test_restarted_controller_restores_the_time_of_the_last_restart() -> None:
     job = started(max_restarts=1)
     job.die(1)
     job.let_time_pass(1)
@@ -248,14 +246,14 @@ def test_a_restarted_controller_knows_when_the_world_was_started_again() -> None
     assert (restarts.total, restarts.counted) == (1, 0)
 
 
-def test_a_dead_spare_is_replaced_and_no_generation_is_made() -> None:
+def test_dead_spare_is_replaced_without_a_new_generation() -> None:
     job = training()
     job.die(3)
     assert of(StartWorker, job.let_time_pass(3))[0].slot == 3
     assert job.generation.number == 0 and job.persisted("incident") == []
 
 
-def test_the_number_of_spares_is_kept_once_training_goes_on() -> None:
+def test_spares_are_replenished_after_training_resumes() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -265,7 +263,7 @@ def test_the_number_of_spares_is_kept_once_training_goes_on() -> None:
     assert [s.slot for s in of(StartWorker, job.let_time_pass(0.2))] == [1]
 
 
-def test_spares_that_keep_dying_while_starting_are_not_started_for_ever() -> None:
+def test_repeated_start_failures_stop_new_spares() -> None:
     job = training()
     job.die(3)
     job.let_time_pass(60)
@@ -273,10 +271,10 @@ def test_spares_that_keep_dying_while_starting_are_not_started_for_ever() -> Non
         job.die(worker)
         job.let_time_pass(60)
     assert max(s.worker for s in of(StartWorker, job.past)) == 6
-    assert "no more are started" in job.said()
+    assert "no more will be started" in job.said()
 
 
-def test_a_fenced_workers_word_counts_for_nothing() -> None:
+def test_reports_from_a_fenced_worker_are_ignored() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -287,17 +285,17 @@ def test_a_fenced_workers_word_counts_for_nothing() -> None:
     assert job.generation == before and job.machine.snapshot()["published"] == 5
 
 
-# ---- its numbers and its picture ----------------------------------------------------------------
+# ---- configuration and snapshot ------------------------------------------------------------------
 
 
-def test_a_nonsensical_number_is_refused_by_name() -> None:
+def test_invalid_config_names_the_field() -> None:
     with pytest.raises(ValueError, match="world_size must be at least 1"):
         JobConfig(world_size=0)
     with pytest.raises(ValueError, match="gather_s"):
         JobConfig(world_size=1, gather_s=-1)
 
 
-def test_the_snapshot_is_json_and_names_everything() -> None:
+def test_snapshot_is_json_with_ranks_spares_and_incident() -> None:
     job = training()
     job.die(1)
     picture = json.loads(json.dumps(job.machine.snapshot()))

@@ -1,4 +1,4 @@
-"""Mode observe and whole nodes: a loss is told as what it is, with what would have been done, and nobody is touched."""
+"""In observe mode, a node loss is recorded with the intended response and no worker is killed."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ from tests.unit.core.detection.test_node_failure import answer, complain, two_an
 from tests.unit.core.harness import of
 
 
-def test_who_only_observes_tells_of_a_spare_node_that_would_be_given_up_once() -> None:
+def test_lost_spare_node_is_recorded_once() -> None:
     job = two_and_a_spare_node(observe=True)
     job.tell(HeartbeatMissed(node="c", silent_s=1.0))
     answer(job, "silent")
     job.let_time_pass(2.0)
     [incident] = job.persisted("incident_closed")
-    assert incident["would"]["text"] == "would give up node c; no rank is touched" and not incident["victims"]
+    assert (
+        incident["would"]["text"] == "would declare node c lost; no rank is affected"
+        and not incident["victims"]
+    )
     assert incident["resolution"] == "observed" and job.machine.state.over is None
 
 
-def test_who_only_observes_tells_of_a_lost_node_what_would_have_been_done() -> None:
+def test_lost_node_is_recorded_with_the_intended_replacements() -> None:
     job = two_and_a_spare_node(observe=True)
     job.tell(AgentDisconnected(node="b", reason="reset"))
     job.tell(WorkerExited(worker=0, status=EXIT_PEER_LOST))  # its collectives failed
@@ -39,7 +42,7 @@ def test_who_only_observes_tells_of_a_lost_node_what_would_have_been_done() -> N
     assert not of(KillWorker, job.past) and job.generation.number == 0
 
 
-def test_who_only_observes_ends_no_job_for_a_node_that_is_silent() -> None:
+def test_silent_node_does_not_end_the_job() -> None:
     job = two_and_a_spare_node(observe=True)
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
@@ -49,10 +52,12 @@ def test_who_only_observes_ends_no_job_for_a_node_that_is_silent() -> None:
     job.tell(HeartbeatResumed(node="b"))
     complain(job, 0)
     job.let_time_pass(1.0)
-    assert "nobody died" in job.persisted("incident_closed")[-1]["reason"], "its return has ended that case"
+    assert "no worker died" in job.persisted("incident_closed")[-1]["reason"], (
+        "the node is no longer a suspect"
+    )
 
 
-def test_who_only_observes_waits_for_an_agent_that_is_restarted() -> None:
+def test_agent_restart_causes_no_incident() -> None:
     job = two_and_a_spare_node(observe=True)
     workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
     job.tell(AgentDisconnected(node="b", reason="reset"))

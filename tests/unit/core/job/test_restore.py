@@ -1,4 +1,4 @@
-"""Promises of the controller's machine when it is made anew from its ledger: a controller that comes back."""
+"""Restoring a `JobMachine` from the ledger after a controller restart."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.unit.core.harness import Job, learn, of, started, training
 
 
 def successor(job: Job, *living: int, **shift: float) -> Job:
-    """The next controller, to which the agent has come back with its workers."""
+    """Return a restarted controller that the agent has rejoined with the workers in `living`."""
     machine = JobMachine.resume(job.machine.config, of(Persist, job.past), **shift)
     later = Job(machine)
     later.now_s = job.now_s + 1.0 + shift.get("clock_shift_s", 0.0)
@@ -36,7 +36,7 @@ def successor(job: Job, *living: int, **shift: float) -> Job:
     return later
 
 
-def test_a_controller_that_comes_back_tells_the_newest_generation_again() -> None:
+def test_restarted_controller_announces_the_newest_generation() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -45,11 +45,11 @@ def test_a_controller_that_comes_back_tells_the_newest_generation_again() -> Non
     assert announce.generation == job.generation
     again.die(0)
     again.let_time_pass(0.02)
-    assert of(StartWorker, again.past)[0].worker == 4, "a number is never given twice"
-    assert of(KillWorker, again.past) == [], "setup is over: the others stay"
+    assert of(StartWorker, again.past)[0].worker == 4, "worker numbers are never reused"
+    assert of(KillWorker, again.past) == [], "setup is over, so the other ranks keep running"
 
 
-def test_a_controller_that_comes_back_finds_who_died_meanwhile() -> None:
+def test_restarted_controller_replaces_a_worker_that_died_meanwhile() -> None:
     job = training()
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     again.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3)))
@@ -58,14 +58,14 @@ def test_a_controller_that_comes_back_finds_who_died_meanwhile() -> None:
     assert again.generation.ranks == (0, 3, 2)
 
 
-def test_an_end_that_was_written_but_not_carried_out_is_carried_out_by_the_next_controller() -> None:
+def test_persisted_end_is_executed_after_a_restart() -> None:
     job = started()
     job.tell(UsageRejected(worker=1, message="no"))
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     assert of(EndJob, again.tell(AgentJoined(node="here", slots=4)))[0].exit_code == 2
 
 
-def test_a_node_whose_agent_does_not_come_back_to_a_new_controller_is_lost() -> None:
+def test_node_is_lost_if_its_agent_does_not_rejoin() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
     job.tell(AgentJoined(node="a", slots=1))
     job.tell(AgentJoined(node="b", slots=2))
@@ -76,10 +76,10 @@ def test_a_node_whose_agent_does_not_come_back_to_a_new_controller_is_lost() -> 
     again.tell(AgentJoined(node="b", slots=1, workers=(1, 2)))
     again.tell(WorkerIdle(worker=2, readiness="warm"))
     again.let_time_pass(31)
-    assert again.generation.ranks == (2, 1) and "its agent did not come back within 30 s" in again.said()
+    assert again.generation.ranks == (2, 1) and "its agent did not reconnect within 30 s" in again.said()
 
 
-def test_what_ended_while_the_controller_was_away_is_told_with_its_status() -> None:
+def test_job_that_finished_during_the_outage_exits_with_zero() -> None:
     job = training(spares=0)
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     exited, finished = {0: 0, 1: 0, 2: 0}, (0, 1, 2)
@@ -87,9 +87,9 @@ def test_what_ended_while_the_controller_was_away_is_told_with_its_status() -> N
     assert of(EndJob, again.past)[0].exit_code == 0
 
 
-@pytest.mark.parametrize("told_first", ["death", "complaint"])
-def test_an_incident_counts_the_time_in_which_no_controller_was_there(told_first: str) -> None:
-    """Training had stood for ten seconds, and the incident was over after half a second."""
+@pytest.mark.parametrize("first_report", ["death", "complaint"])
+def test_incident_duration_includes_the_controller_outage(first_report: str) -> None:
+    """Training stalls for ten seconds without a controller, and the recovery takes another half second."""
     job = training()
     again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     again.now_s = job.now_s + 10
@@ -97,7 +97,7 @@ def test_an_incident_counts_the_time_in_which_no_controller_was_there(told_first
         worker=0, generation=0, reason="connection closed", step=5, published=5, first_evidence_s=job.now_s
     )
     back = AgentJoined(node="here", slots=4, workers=(0, 2, 3), exited={1: -9})
-    for event in (back, complaint) if told_first == "death" else (complaint, back):
+    for event in (back, complaint) if first_report == "death" else (complaint, back):
         again.tell(event)
     again.tell(WorkerIdle(worker=3, readiness="hot"))
     again.let_time_pass(0.5)
@@ -107,14 +107,14 @@ def test_an_incident_counts_the_time_in_which_no_controller_was_there(told_first
     assert closed["phases_s"]["detect"] == pytest.approx(10, abs=0.1)
 
 
-def test_status_still_knows_the_processes_of_the_ranks() -> None:
+def test_status_shows_pids_after_a_restart() -> None:
     job = training(spares=0)
     again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     again.tell(AgentJoined(node="here", slots=3, workers=(0, 1, 2), pids={0: 100, 1: 101, 2: 102}))
     assert [row["pid"] for row in again.machine.snapshot()["ranks"]] == [100, 101, 102]
 
 
-def test_how_a_worker_of_a_lost_node_ended_is_learnt_when_the_node_comes_back() -> None:
+def test_exit_status_is_recorded_when_a_lost_node_rejoins() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=3)
     away = job.generation.ranks[-1]
     for worker in job.generation.ranks[:-1]:
@@ -126,16 +126,16 @@ def test_how_a_worker_of_a_lost_node_ended_is_learnt_when_the_node_comes_back() 
     assert of(EndJob, job.past)[0].exit_code == 0, job.said()
 
 
-# ---- an incident that was open -----------------------------------------------------------------------
+# ---- open incidents ------------------------------------------------------------------------------
 
 
-def test_an_incident_that_was_open_is_closed_as_what_it_was() -> None:
+def test_open_incident_is_restored_and_closed() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
     assert job.generation.number == 1 and not job.persisted("incident_closed")
     later = successor(job, 0, 2, 3)
-    assert "incident 1 is taken up again: rank 1: worker 1 was ended by SIGKILL" in later.said()
+    assert "continuing with incident 1: rank 1: worker 1 was killed by SIGKILL" in later.said()
     assert later.machine.snapshot()["state"] == "recovering"
     learn(later, 0, 5, recomputed=1)
     later.resume_all(6)
@@ -146,7 +146,7 @@ def test_an_incident_that_was_open_is_closed_as_what_it_was() -> None:
     assert sum(closed["phases_s"].values()) == pytest.approx(closed["total_s"])
 
 
-def test_an_incident_that_was_dated_by_another_clock_keeps_its_length() -> None:
+def test_incident_duration_is_corrected_for_clock_shift() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -155,7 +155,7 @@ def test_an_incident_that_was_dated_by_another_clock_keeps_its_length() -> None:
     assert 1.0 < later.persisted("incident_closed")[0]["total_s"] < 1.2
 
 
-def test_a_death_that_was_written_down_and_not_answered_is_answered_by_the_next_controller() -> None:
+def test_persisted_death_is_recovered_after_a_restart() -> None:
     job = training()
     job.die(1)
     assert job.generation.number == 0 and len(job.persisted("incident")) == 1
@@ -167,15 +167,15 @@ def test_a_death_that_was_written_down_and_not_answered_is_answered_by_the_next_
     [closed] = later.persisted("incident_closed")
     assert (closed["number"], closed["resolution"]) == (1, "rebuilt") and not later.persisted("incident")
     [victim] = closed["victims"]
-    assert "ended by SIGKILL" in victim["reason"], "what was known of its end is kept"
+    assert "killed by SIGKILL" in victim["reason"], "the original reason is kept"
 
 
-def test_a_suspect_that_the_dead_controller_did_not_end_is_ended_when_it_is_suspected_again() -> None:
+def test_suspect_is_replaced_when_reported_again_after_a_restart() -> None:
     job = training()
     job.tell(WorkerSuspected(worker=1, reason="stopped for 1 s"))
     later = successor(job, 0, 1, 2, 3)
     later.tell(WorkerIdle(worker=3, readiness="hot"))
-    for worker in (0, 1, 2):  # said again, and older than the failure
+    for worker in (0, 1, 2):  # resent reports that predate the failure
         later.tell(Resumed(worker=worker, generation=0, step=1))
     assert not later.persisted("incident_closed")
     later.tell(WorkerSuspected(worker=1, reason="stopped for 3 s"))
@@ -186,9 +186,7 @@ def test_a_suspect_that_the_dead_controller_did_not_end_is_ended_when_it_is_susp
 
 
 @pytest.mark.parametrize(("generation", "resolution"), [(0, "unresolved"), (1, "rebuilt")])
-def test_an_incident_is_over_when_all_ranks_get_further_though_nobody_says_so(
-    generation: int, resolution: str
-) -> None:
+def test_published_steps_close_an_incident_without_resume_reports(generation: int, resolution: str) -> None:
     job = training()
     if generation:
         job.die(1)
@@ -205,7 +203,7 @@ def test_an_incident_is_over_when_all_ranks_get_further_though_nobody_says_so(
     assert later.machine.snapshot()["state"] == "running"
 
 
-def test_a_start_anew_that_was_under_way_is_told_as_one() -> None:
+def test_interrupted_job_restart_keeps_its_resolution() -> None:
     job = started()
     job.die(1)
     job.let_time_pass(0.02)
@@ -218,7 +216,7 @@ def test_a_start_anew_that_was_under_way_is_told_as_one() -> None:
     assert [body["resolution"] for body in later.persisted("incident_closed")] == ["restarted_in_setup"]
 
 
-def test_a_verdict_that_is_told_again_is_no_loss_of_the_steps_since() -> None:
+def test_resent_recovery_plan_loses_no_later_steps() -> None:
     job = training(published=20)
     job.die(1)
     job.let_time_pass(0.02)
@@ -231,7 +229,7 @@ def test_a_verdict_that_is_told_again_is_no_loss_of_the_steps_since() -> None:
     assert closed["steps_lost"] == 0 and "committed steps are lost" not in later.said()
 
 
-def test_a_verdict_that_goes_back_is_told_by_the_next_controller_too() -> None:
+def test_rollback_is_reported_after_a_restart() -> None:
     job = training(published=20)
     job.die(1)
     job.let_time_pass(0.02)
@@ -241,17 +239,17 @@ def test_a_verdict_that_goes_back_is_told_by_the_next_controller_too() -> None:
     later.resume_all(16)
     [closed] = later.persisted("incident_closed")
     assert closed["steps_lost"] == 5
-    assert later.said().count("goes back from step 20 to 15") == 1
+    assert later.said().count("rolls back from step 20 to 15") == 1
 
 
-def test_a_complaint_to_a_new_controller_waits_for_the_agents_that_are_on_their_way() -> None:
+def test_failure_report_is_held_until_agents_have_rejoined() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     later.tell(AgentJoined(node="b", slots=1, workers=(2,), peer="b:7"))
     later.tell(WorkerIdle(worker=2, readiness="hot"))
     later.tell(FailureReported(worker=0, generation=0, reason="connection reset"))
     later.let_time_pass(1.0)
-    assert later.generation.number == 0, "its agent will say who has died"
+    assert later.generation.number == 0, "its agent will report the death"
     later.tell(AgentJoined(node="a", slots=2, workers=(0,), peer="a:7"))
     later.let_time_pass(0.02)
     assert later.generation.ranks == (0, 2)

@@ -1,4 +1,4 @@
-"""A decision may cost what the job is large, never its square: a job of 16,384 ranks waits for it."""
+"""The cost of a decision must grow linearly with the job, not quadratically."""
 
 import random
 import time
@@ -12,12 +12,12 @@ from keepstep.core.state.membership import Worker
 from keepstep.core.state.rank_index import NodePlayers
 
 
-def test_eight_times_the_ranks_take_no_more_than_some_eight_times_as_long_to_decide():
+def test_decision_time_grows_linearly_with_ranks():
     small_s, large_s = (min(core_decisions(ranks, spares=32, decisions=12)) for ranks in (1024, 8192))
     assert large_s < 24 * small_s, f"{small_s * 1e3:.2f} ms at 1,024 ranks, {large_s * 1e3:.2f} ms at 8,192"
 
 
-def test_what_is_told_by_changes_is_what_a_look_at_every_rank_finds() -> None:
+def test_incremental_indexes_match_a_full_scan() -> None:
     chance, ranks, players = random.Random(7), tuple(range(1000)), NodePlayers()
     workers = {
         number: Worker(number=number, node=f"node{number // 8}", slot=number % 8) for number in range(2000)
@@ -34,8 +34,8 @@ def test_what_is_told_by_changes_is_what_a_look_at_every_rank_finds() -> None:
     assert players.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
 
 
-def test_of_eight_times_the_nodes_that_are_gone_at_once_each_costs_hardly_more() -> None:
-    """The controller's own network is cut, or comes back: thousands of connections end within a moment."""
+def test_mass_disconnect_time_grows_linearly_with_nodes() -> None:
+    """If the controller's own network fails, thousands of connections close at once."""
 
     def gone_s(nodes: int) -> float:
         machine = JobMachine(JobConfig(world_size=1, job="j"))
@@ -50,7 +50,7 @@ def test_of_eight_times_the_nodes_that_are_gone_at_once_each_costs_hardly_more()
     assert large_s < 24 * small_s, f"{small_s * 1e3:.0f} ms for 256 nodes, {large_s * 1e3:.0f} ms for 2,048"
 
 
-def test_those_who_look_for_a_node_come_from_all_over_a_large_job() -> None:
+def test_probing_nodes_are_chosen_from_other_racks_of_a_large_job() -> None:
     machine = JobMachine(JobConfig(world_size=1, job="j"))
     for number in range(2048):
         labels = {"zone": "z", "rack": f"r{number // 512}"}

@@ -1,4 +1,4 @@
-"""Promises of the controller's machine: how a job ends, well or badly, and who is told."""
+"""`JobMachine`: how a job ends, and with which exit code."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_job_ends_with_zero_when_all_have_finished() -> None:
     assert of(EndJob, job.die(2, status=0))[0].exit_code == 0
 
 
-def test_a_complaint_after_the_last_gate_is_answered_by_release() -> None:
+def test_failure_report_after_the_final_barrier_releases_the_worker() -> None:
     job = training()
     job.tell(WorkerFinished(worker=0, step=10))
     assert of(Release, complain(job, 1)) == [Release(workers=(1,))]
@@ -40,7 +40,7 @@ def test_a_complaint_after_the_last_gate_is_answered_by_release() -> None:
     assert job.generation.number == 0
 
 
-def test_the_scripts_own_exception_ends_the_job_with_that_workers_code() -> None:
+def test_script_exception_ends_the_job_with_the_workers_code() -> None:
     job = training()
     job.tell(ScriptFailed(worker=1, summary="ValueError: no", traceback="Traceback: ..."))
     assert "ValueError: no\nTraceback" in job.said()
@@ -49,7 +49,7 @@ def test_the_scripts_own_exception_ends_the_job_with_that_workers_code() -> None
     assert end.exit_code == 3 and job.generation.number == 0
 
 
-def test_a_failed_script_tells_at_which_step_and_what_all_ranks_hold() -> None:
+def test_script_failure_reports_its_step_and_the_published_step() -> None:
     job = training(published=5)
     job.tell(ScriptFailed(worker=1, summary="ValueError: no", traceback="...", step=9, published=8))
     assert job.machine.state.published == 8
@@ -57,7 +57,7 @@ def test_a_failed_script_tells_at_which_step_and_what_all_ranks_hold() -> None:
     assert "at step 9: ValueError: no" in end.reason
 
 
-def test_a_machines_exception_is_like_a_death() -> None:
+def test_hardware_exception_is_treated_as_a_death() -> None:
     job = training()
     killed = job.tell(ScriptFailed(worker=1, summary="CUDA error", traceback="...", hardware=True))
     assert [k.worker for k in of(KillWorker, killed)] == [1]
@@ -65,7 +65,7 @@ def test_a_machines_exception_is_like_a_death() -> None:
     assert job.generation.ranks == (0, 3, 2)
 
 
-def test_what_a_spare_rehearses_never_ends_the_job() -> None:
+def test_warm_up_failure_never_ends_the_job() -> None:
     job = training()
     job.tell(ScriptFailed(worker=3, summary="ValueError: no", traceback="..."))
     job.tell(UsageRejected(worker=3, message="refused"))
@@ -73,22 +73,22 @@ def test_what_a_spare_rehearses_never_ends_the_job() -> None:
     assert of(EndJob, job.let_time_pass(1)) == [] and job.generation.number == 0
 
 
-def test_refused_usage_ends_the_job_with_code_two() -> None:
+def test_usage_error_ends_the_job_with_code_two() -> None:
     job = started()
     [end] = of(EndJob, job.tell(UsageRejected(worker=1, message="optimizer is not protected")))
     assert (end.exit_code, end.reason) == (2, "optimizer is not protected")
 
 
-def test_a_rank_that_leaves_by_itself_while_others_go_on_ends_the_job_in_one_line() -> None:
+def test_early_exit_of_one_rank_ends_the_job_when_others_continue() -> None:
     job = training()
     job.die(1, status=0)
     assert of(EndJob, job.let_time_pass(10)) == []
     complain(job, 0)
     [end] = of(EndJob, job.let_time_pass(1))
-    assert end.exit_code == 1 and "rank 1: worker 1 ended by itself with status 0" in end.reason
+    assert end.exit_code == 1 and "rank 1: worker 1 exited early with status 0" in end.reason
 
 
-def test_a_rank_that_ends_itself_with_a_code_ends_the_job_with_it_however_long_its_process_takes() -> None:
+def test_announced_exit_ends_the_job_with_its_code_even_if_slow() -> None:
     job = training()
     complain(job, 0)
     job.tell(ScriptEnded(worker=1, step=6, published=6))
@@ -96,11 +96,11 @@ def test_a_rank_that_ends_itself_with_a_code_ends_the_job_with_it_however_long_i
     assert of(EndJob, job.let_time_pass(3)) == [] and job.generation.number == 0
     [end] = of(EndJob, job.die(1, status=17))
     assert end.exit_code == 17
-    assert end.reason == "the script ended itself in rank 1: worker 1 at step 6, with code 17"
+    assert end.reason == "the script exited with code 17 in rank 1: worker 1 at step 6"
     assert job.persisted("incident") == []
 
 
-def test_a_code_in_setup_is_the_scripts_own_and_none_is_refused() -> None:
+def test_exit_in_setup_keeps_its_code_and_status_zero_is_a_usage_error() -> None:
     for status, code in ((17, 17), (0, 2)):
         job = started()
         job.tell(ScriptEnded(worker=1, refusal="there is no loop"))
@@ -110,7 +110,7 @@ def test_a_code_in_setup_is_the_scripts_own_and_none_is_refused() -> None:
         assert end.exit_code == code and ("no loop" in end.reason) is (code == 2)
 
 
-def test_ranks_that_end_themselves_have_time_to_until_one_goes_on() -> None:
+def test_job_waits_for_exiting_ranks_until_one_continues() -> None:
     for goes_on in (False, True):
         job = training()
         for worker in (0, 1, 2):
@@ -121,14 +121,14 @@ def test_ranks_that_end_themselves_have_time_to_until_one_goes_on() -> None:
         assert end.exit_code == 17
 
 
-def test_a_process_that_a_library_ends_is_a_death_whatever_its_code() -> None:
+def test_unannounced_exit_with_an_error_code_is_a_death() -> None:
     job = training()
     job.die(1, status=17)
     job.let_time_pass(0.02)
     assert job.generation.ranks == (0, 3, 2)
 
 
-def test_a_signal_that_ends_a_process_on_its_way_out_is_a_death() -> None:
+def test_signal_during_an_announced_exit_is_a_death() -> None:
     job = training()
     job.tell(ScriptEnded(worker=1))
     job.die(1, status=-9)
@@ -136,7 +136,7 @@ def test_a_signal_that_ends_a_process_on_its_way_out_is_a_death() -> None:
     assert job.generation.ranks == (0, 3, 2)
 
 
-def test_all_ranks_that_leave_by_themselves_end_the_job_well() -> None:
+def test_job_succeeds_if_all_ranks_exit_with_zero() -> None:
     job = training(spares=0)
     for worker in (0, 1, 2):
         job.die(worker, status=0)
@@ -144,7 +144,7 @@ def test_all_ranks_that_leave_by_themselves_end_the_job_well() -> None:
 
 
 @pytest.mark.parametrize(("signal", "code"), [("SIGINT", 130), ("SIGTERM", 143)])
-def test_a_stop_asks_everybody_to_end_and_waits(signal: str, code: int) -> None:
+def test_stop_terminates_all_workers_gracefully(signal: str, code: int) -> None:
     job = training()
     kills = of(KillWorker, job.tell(StopRequested(signal=signal)))
     assert len(kills) == 4 and all(kill.grace_s > 0 for kill in kills)
@@ -153,14 +153,14 @@ def test_a_stop_asks_everybody_to_end_and_waits(signal: str, code: int) -> None:
     assert of(EndJob, job.past)[0].exit_code == code
 
 
-def test_a_second_stop_is_at_once() -> None:
+def test_hard_stop_skips_the_grace_period() -> None:
     job = training()
     job.tell(StopRequested(signal="SIGINT"))
     kills = of(KillWorker, job.tell(StopRequested(signal="SIGINT", hard=True)))
     assert len(kills) == 4 and all(kill.grace_s == 0 for kill in kills)
 
 
-def test_what_the_launcher_cannot_do_ends_the_job_as_wrong_usage_in_its_own_words() -> None:
+def test_launcher_usage_error_ends_the_job_with_its_message() -> None:
     job = started()
     job.tell(StopRequested(refusal="the port is in use", hard=True))
     job.tell(AgentLost(node="here", reason="it never listened"))
@@ -168,29 +168,29 @@ def test_what_the_launcher_cannot_do_ends_the_job_as_wrong_usage_in_its_own_word
     assert (end.exit_code, end.reason) == (2, "the port is in use")
 
 
-def test_a_stop_that_nobody_obeys_ends_anyway() -> None:
+def test_stop_times_out_if_workers_do_not_exit() -> None:
     job = training()
     job.tell(StopRequested(signal="SIGTERM"))
     assert of(EndJob, job.let_time_pass(60))[0].exit_code == 143
 
 
-def test_nothing_is_answered_after_the_end() -> None:
+def test_events_after_the_end_are_ignored() -> None:
     job = started()
     job.tell(UsageRejected(worker=1, message="no"))
     assert job.die(0) == [] and job.machine.next_deadline_s(job.now_s) is None
 
 
-def test_a_full_disk_is_said_once_and_training_goes_on() -> None:
+def test_ledger_write_failure_is_logged_once_and_training_continues() -> None:
     job = training()
     for _ in range(3):
         job.tell(PersistFailed(reason="no space left"))
-    assert job.said().count("the ledger cannot be written") == 1
+    assert job.said().count("cannot write the ledger") == 1
     job.die(1)
     job.let_time_pass(0.02)
     assert job.generation.number == 1
 
 
-def test_a_rank_that_hangs_in_the_last_gate_is_released_after_a_while() -> None:
+def test_rank_stuck_in_the_final_barrier_is_released() -> None:
     job = training()
     job.tell(WorkerFinished(worker=0, step=10))
     assert of(Release, job.let_time_pass(2)) == [Release(workers=(1, 2))]

@@ -1,4 +1,4 @@
-"""The policy over health signals: what each signal does to a job, and that nothing is done too often."""
+"""The health policy: the response to each signal, and the limits on how often it acts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.core.harness import Job, of
 
 
 def cluster(nodes: int = 3, ranks: int = 2, spares: int = 2, slots: int = 2, **config) -> Job:
-    """Ranks 0 and 1 on n0, spares on n1, and so on; training."""
+    """Return a training job with ranks 0 and 1 on n0 and spares from n1 on."""
     job = Job(JobMachine(JobConfig(world_size=ranks, spares=spares, nodes=nodes, **config)))
     for index in range(nodes):
         job.tell(AgentJoined(node=f"n{index}", slots=slots, peer=f"n{index}:1"))
@@ -66,7 +66,7 @@ def place(job: Job, rank: int) -> tuple[str, int]:
 
 
 def finish_move(job: Job) -> None:
-    """Source and target answer, all switch."""
+    """Complete the most recent migration."""
     lend = of(ServeMigration, job.past)[-1]
     [told] = of(
         Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
@@ -76,7 +76,7 @@ def finish_move(job: Job) -> None:
     job.die(lend.worker, 0)
 
 
-def test_xid_79_rebuilds_the_rank_elsewhere_and_empties_its_node() -> None:
+def test_xid_79_rebuilds_the_rank_and_drains_its_node() -> None:
     job = cluster()
     assert place(job, 0) == ("n0", 0)
     job.tell(xid(79, detail="GPU has fallen off the bus"))
@@ -94,7 +94,7 @@ def test_xid_79_rebuilds_the_rank_elsewhere_and_empties_its_node() -> None:
     assert [body["cause"] for body in job.persisted("incident_closed")] == ["hardware", "migration"]
 
 
-def test_xid_13_does_nothing_until_it_comes_again_and_again() -> None:
+def test_xid_13_is_ignored_until_it_repeats() -> None:
     job = cluster()
     job.tell(xid(13))
     assert [note["did"] for note in decisions(job)] == ["ignore"]
@@ -108,7 +108,7 @@ def test_xid_13_does_nothing_until_it_comes_again_and_again() -> None:
     )
 
 
-def test_an_error_that_both_the_driver_and_the_kernels_log_tell_of_counts_once() -> None:
+def test_error_reported_by_two_sources_counts_once() -> None:
     job = cluster()
     for _ in range(4):
         for source in ("kernel", "nvml"):
@@ -132,7 +132,7 @@ def test_xid_94_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone(
     assert closed["cause"] == "hardware" and "xid 94" in closed["reason"]
 
 
-def test_a_rank_without_a_replica_is_not_given_up() -> None:
+def test_rank_without_a_replica_is_not_rebuilt() -> None:
     job = cluster()
     job.machine.state.shards.update({0: "a", 1: "b"})
     job.tell(xid(94))
@@ -141,7 +141,7 @@ def test_a_rank_without_a_replica_is_not_given_up() -> None:
     assert not of(KillWorker, job.past) and not job.machine.state.members.quarantined
 
 
-def test_a_rank_is_not_given_up_where_it_has_nowhere_to_go() -> None:
+def test_rank_is_not_rebuilt_without_a_spare_or_free_slot() -> None:
     job = cluster(nodes=1, spares=0)
     job.tell(xid(94))
     [decision] = decisions(job)
@@ -154,7 +154,7 @@ def test_a_temperature_over_its_limit_for_two_windows_is_one_planned_migration()
     hot = reading("nvml", "temperature", 93.0, 90.0)
     job.tell(hot)
     cool = replace(reading("nvml", "temperature", 80.0, 90.0), severity="info")
-    job.tell(cool, 6.0)  # fine again: the count begins anew
+    job.tell(cool, 6.0)  # back to normal, which resets the count
     job.tell(hot, 6.0)
     job.tell(hot, 6.0)
     assert not decisions(job)
@@ -163,7 +163,7 @@ def test_a_temperature_over_its_limit_for_two_windows_is_one_planned_migration()
         job.tell(hot, 6.0)
     finish_move(job)
     for _ in range(5):
-        job.tell(hot, 6.0)  # whoever may be hot there: nobody is
+        job.tell(hot, 6.0)  # no rank runs there any more
     [decision] = decisions(job)
     assert (decision["did"], decision["ranks"]) == ("migrate", [0])
     assert "temperature 93 (limit 90)" in decision["reason"]
@@ -193,11 +193,11 @@ def test_a_rank_that_is_slow_because_of_its_data_is_moved_once_at_most() -> None
     first, *others = decisions(job)
     assert first["did"] == "migrate" and others
     assert {(note["did"], note["uncured"]) for note in others} == {("alert", 0)}
-    assert "follows the rank's data" in job.said() and job.generation.number == 1
+    assert "the cause is its data" in job.said() and job.generation.number == 1
     assert ("n0", 0) not in job.machine.state.members.quarantined, "the machine was not to blame"
 
 
-def test_signals_before_the_end_of_setup_are_judged_then() -> None:
+def test_signals_during_setup_are_deferred() -> None:
     job = Job(JobMachine(JobConfig(world_size=1, spares=1)))
     job.tell(AgentJoined(node="n0", slots=2))
     job.tell(xid(92))
@@ -209,7 +209,7 @@ def test_signals_before_the_end_of_setup_are_judged_then() -> None:
 
 
 def moved_at(rule: Rule, signals: Sequence[tuple[float, SignalSeen]]) -> list[float]:
-    """When one rule acts on a node with one rank."""
+    """Return the times at which a rule acts on a node with one rank."""
     book, found = PolicyBook(Policy(rules=(rule,))), []
     for at_s, signal in signals:
         decision = book.judge(signal, Whereabouts(ranks=(0,), node_ranks=(0,)), at_s)
@@ -219,16 +219,16 @@ def moved_at(rule: Rule, signals: Sequence[tuple[float, SignalSeen]]) -> list[fl
     return found
 
 
-def test_a_rule_whose_windows_are_shorter_than_the_time_between_two_readings_acts_all_the_same() -> None:
+def test_rule_fires_when_readings_are_rarer_than_its_windows() -> None:
     rule = Rule(name="hot", kind="temperature", over_limit=True, windows=2, window_s=2.0, action=Act.MIGRATE)
     hot, fine = reading("nvml", "temperature", 93.0, 90.0), reading("nvml", "temperature", 80.0, 90.0)
     assert moved_at(rule, [(0.0, hot), (5.0, hot)]) == [5.0]
     assert moved_at(rule, [(0.0, hot), (5.0, fine), (10.0, hot)]) == []
-    assert moved_at(rule, [(0.0, hot), (100.0, hot)]) == [100.0]  # of long steps
-    assert moved_at(rule, [(0.0, hot), (400.0, hot)]) == []  # nobody looked in between
+    assert moved_at(rule, [(0.0, hot), (100.0, hot)]) == [100.0]  # as with long steps
+    assert moved_at(rule, [(0.0, hot), (400.0, hot)]) == []  # the first reading has expired
 
 
-def test_a_link_that_fails_again_and_again_empties_its_node_though_its_counter_rests_in_between() -> None:
+def test_flapping_link_triggers_although_its_counter_pauses() -> None:
     rule = next(rule for rule in DEFAULT_RULES if rule.name == "link-flaps")
 
     def port(kind: str, value: float, severity: str = "info") -> SignalSeen:
@@ -252,7 +252,7 @@ def test_a_link_that_fails_again_and_again_empties_its_node_though_its_counter_r
 
 
 @pytest.mark.parametrize("how", [{"policy": Policy(dry_run=True)}, {"observe": True}])
-def test_a_dry_run_writes_what_it_would_do_and_does_nothing(how: dict) -> None:
+def test_dry_run_records_decisions_without_acting(how: dict) -> None:
     job = cluster(**how)
     for signal in (xid(79), xid(94, slot=1), xid(92)):
         job.tell(signal)
@@ -264,7 +264,7 @@ def test_a_dry_run_writes_what_it_would_do_and_does_nothing(how: dict) -> None:
     assert job.generation.number == 0 and not of(KillWorker, job.past)
 
 
-def test_the_budget_of_spares_and_the_moves_of_a_rank_are_bounds() -> None:
+def test_spare_budget_and_per_rank_limit_are_enforced() -> None:
     rule = Rule(name="hot", kind="temperature", action=Act.MIGRATE, cooldown_s=0.0)
     book = PolicyBook(Policy(rules=(rule,), spares_per_hour=3, moves_per_rank_per_hour=2))
     did = []
@@ -295,14 +295,14 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
     entries = [action for action in job.past if isinstance(action, Persist)]
     machine = JobMachine.resume(job.machine.config, entries)
     assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_barred
-    machine.state.policy.recall(1.0)  # its clock has begun anew
+    machine.state.policy.recall(1.0)  # its clock was reset
     assert [rank for _, rank in machine.state.policy.spent] == [0, 1]
     rule = next(rule for rule in DEFAULT_RULES if rule.name == "slow-rank")
     assert machine.state.policy.quiet_until_s[(rule.name, 0)] == pytest.approx(1.0 + rule.cooldown_s)
 
 
-def test_what_could_not_be_done_costs_neither_budget_nor_cooldown_and_is_tried_again() -> None:
-    job = cluster(nodes=1, spares=0, slots=2)  # nowhere to go
+def test_rejected_action_uses_no_budget_and_is_retried() -> None:
+    job = cluster(nodes=1, spares=0, slots=2)  # no capacity to rebuild
     job.tell(xid(94))
     book = job.machine.state.policy
     assert decisions(job)[-1]["refused"] and not book.spent and not book.moved
@@ -314,7 +314,7 @@ def test_what_could_not_be_done_costs_neither_budget_nor_cooldown_and_is_tried_a
     assert [rank for _, rank in book.spent] == [0]
 
 
-def test_a_slot_that_the_policy_keeps_out_is_used_before_the_job_gives_up() -> None:
+def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
     job = cluster(nodes=2, spares=1)
     job.tell(xid(94))
     job.tell(WorkerExited(worker=0, status=-9))
@@ -324,17 +324,17 @@ def test_a_slot_that_the_policy_keeps_out_is_used_before_the_job_gives_up() -> N
     job.tell(AgentLost(node="n1", reason="its power is gone"))
     job.let_time_pass(5)
     assert (of(StartWorker, job.past)[-1].node, of(StartWorker, job.past)[-1].slot) == ("n0", 0)
-    assert "slot 0 of n0: used again although the policy keeps it out" in job.said()
+    assert "reusing slot 0 of n0 despite the policy's quarantine" in job.said()
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries).state
     assert not again.policy_barred and not again.members.quarantined
 
 
-@pytest.mark.parametrize("whose", ["the policy's", "people's"])
-def test_a_drained_node_is_used_before_the_job_gives_up_only_if_the_policy_drained_it(whose: str) -> None:
+@pytest.mark.parametrize("drained_by", ["policy", "user"])
+def test_drained_node_is_reused_only_if_the_policy_drained_it(drained_by: str) -> None:
     job = cluster(nodes=2, spares=1)
-    if whose == "people's":
-        job.tell(DrainRequested(node="n0", reason="maintenance", by="people"))
+    if drained_by == "user":
+        job.tell(DrainRequested(node="n0", reason="maintenance", by="user"))
     job.tell(xid(79))
     job.tell(WorkerExited(worker=0, status=-9))
     job.let_time_pass(1)
@@ -343,7 +343,7 @@ def test_a_drained_node_is_used_before_the_job_gives_up_only_if_the_policy_drain
     job.tell(AgentLost(node="n1", reason="its power is gone"))
     job.let_time_pass(5)
     used = any(start.node == "n0" for start in of(StartWorker, job.past) if start.worker > 3)
-    assert used == ("n0" not in job.machine.state.moves.draining) == (whose == "the policy's")
+    assert used == ("n0" not in job.machine.state.moves.draining) == (drained_by == "policy")
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries).state
     assert again.moves.draining == job.machine.state.moves.draining
@@ -378,7 +378,7 @@ SIGNALS = st.one_of(
 def test_no_rank_is_moved_more_often_than_the_policy_allows(
     story: list[tuple[SignalSeen, float]], budget: int, per_rank: int
 ) -> None:
-    """Each move is made at once, to wherever nobody plays: the worst that a job could do."""
+    """Every migration completes immediately, which is the worst case for the limits."""
     eager = tuple(replace(rule, cooldown_s=min(rule.cooldown_s, 20.0)) for rule in DEFAULT_RULES)
     book = PolicyBook(Policy(rules=eager, spares_per_hour=budget, moves_per_rank_per_hour=per_rank))
     places = {0: ("n0", 0), 1: ("n0", 1), 2: ("n1", 0)}

@@ -1,4 +1,4 @@
-"""Promises of the controller's machine: suspicion, complaints and verdicts, and what an incident tells of its costs."""
+"""`JobMachine`: suspicions, failure reports, recovery plans and incident costs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from keepstep.core.events import (
 from keepstep.core.state.incident import Incident
 from tests.unit.core.harness import complain, learn, of, started, training
 
-# ---- suspicion and complaints -------------------------------------------------------------------
+# ---- suspicions and failure reports --------------------------------------------------------------
 
 
 def test_a_stopped_rank_is_fenced_and_killed_with_its_evidence_kept() -> None:
@@ -40,7 +40,7 @@ def test_a_stopped_rank_is_fenced_and_killed_with_its_evidence_kept() -> None:
     assert closed["cause"] == "suspicion" and closed["evidence"] == {"2": {"state": "T"}}
 
 
-def test_a_complaint_without_a_death_keeps_the_map() -> None:
+def test_failure_report_without_a_death_reconnects_the_same_workers() -> None:
     job = training()
     complain(job, 1)
     assert job.let_time_pass(0.1) == []
@@ -50,7 +50,7 @@ def test_a_complaint_without_a_death_keeps_the_map() -> None:
     assert job.persisted("incident_closed")[0]["resolution"] == "same_map"
 
 
-def test_a_death_within_the_grace_explains_the_complaint() -> None:
+def test_death_within_the_grace_period_explains_a_failure_report() -> None:
     job = training()
     complain(job, 0)
     seen_s = job.now_s
@@ -61,7 +61,7 @@ def test_a_death_within_the_grace_explains_the_complaint() -> None:
     assert job.persisted("incident")[0]["first_evidence_s"] == seen_s
 
 
-def test_an_older_complaint_is_ignored() -> None:
+def test_failure_report_of_an_older_generation_is_ignored() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -70,15 +70,15 @@ def test_an_older_complaint_is_ignored() -> None:
     assert job.generation.number == 1
 
 
-def test_generations_that_come_to_nothing_end_the_job() -> None:
+def test_repeated_failed_generations_end_the_job() -> None:
     job = training(same_map_limit=2)
     for _ in range(3):
         complain(job, 1)
         job.let_time_pass(0.2)
-    assert "2 generations in a row came to nothing" in of(EndJob, job.past)[0].reason
+    assert "2 consecutive generations failed to resume training" in of(EndJob, job.past)[0].reason
 
 
-def test_a_complaint_in_setup_restarts_the_world() -> None:
+def test_failure_report_in_setup_restarts_all_ranks() -> None:
     job = started()
     complain(job, 1)
     assert len(of(KillWorker, job.let_time_pass(0.2))) == 4
@@ -93,7 +93,7 @@ def test_a_late_report_of_an_old_generation_does_not_close_the_incident() -> Non
     assert job.persisted("incident_closed") == []
 
 
-def test_a_complaint_that_fell_due_does_not_spin_while_deaths_are_gathered() -> None:
+def test_overdue_failure_report_does_not_busy_loop_while_deaths_are_collected() -> None:
     job = training(gather_s=5.0)
     complain(job, 0)
     job.die(1)
@@ -102,7 +102,7 @@ def test_a_complaint_that_fell_due_does_not_spin_while_deaths_are_gathered() -> 
     assert due_s is not None and due_s > job.now_s
 
 
-def test_time_alone_never_asks_for_endless_ticks() -> None:
+def test_waiting_without_spares_does_not_busy_loop() -> None:
     job = training(spares=0, max_restarts=0)
     complain(job, 0)
     job.tell(WorkerExited(worker=1, status=-9))
@@ -110,10 +110,10 @@ def test_time_alone_never_asks_for_endless_ticks() -> None:
     job.let_time_pass(500)
 
 
-# ---- verdicts and costs -------------------------------------------------------------------------
+# ---- recovery plans and costs --------------------------------------------------------------------
 
 
-def test_the_incident_tells_its_phases_and_costs() -> None:
+def test_incident_records_its_phases_and_costs() -> None:
     job = training()
     job.die(1, step=7, published=6, first_evidence_s=job.now_s - 0.004)
     job.let_time_pass(0.02)
@@ -129,8 +129,8 @@ def test_the_incident_tells_its_phases_and_costs() -> None:
     json.dumps(closed)
 
 
-def test_phases_that_members_measured_apart_never_exceed_the_total() -> None:
-    """The slowest to connect, to vote and to copy may be three; a move's copy began before its switch."""
+def test_phase_durations_are_clipped_to_the_total() -> None:
+    """Each phase may have a different slowest member, and a migration copies before the switch."""
     incident = Incident(number=1, cause="migration", reason="", opened_s=10.0, first_evidence_s=10.0)
     incident.announced_s, incident.connect_s, incident.vote_s, incident.transfer_s = 10.25, 0.5, 0.125, 9.0
     incident.close(11.0)
@@ -144,7 +144,7 @@ def test_phases_that_members_measured_apart_never_exceed_the_total() -> None:
     )
 
 
-def test_a_verdict_without_a_live_copy_starts_the_script_again_and_says_so() -> None:
+def test_recovery_plan_without_a_live_copy_restarts_the_script() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
@@ -161,12 +161,12 @@ def test_a_verdict_without_a_live_copy_starts_the_script_again_and_says_so() -> 
     assert "no live copy is left" in job.said()
 
 
-def test_when_every_rank_is_lost_at_once_nobody_waits_for_what_the_dead_would_have_told() -> None:
+def test_losing_all_ranks_restarts_the_script_without_a_vote() -> None:
     job = training()
     for worker in (0, 1, 2):
         job.die(worker)
     job.let_time_pass(0.02)
-    assert {k.worker for k in of(KillWorker, job.past)} == {3}, "a spare knows nothing of the state"
+    assert {k.worker for k in of(KillWorker, job.past)} == {3}, "a spare has no state"
     job.die(3)
     for worker in range(4, 8):
         job.tell(WorkerIdle(worker=worker, readiness="warm"))
@@ -177,25 +177,25 @@ def test_when_every_rank_is_lost_at_once_nobody_waits_for_what_the_dead_would_ha
     assert "no live copy is left" in job.said()
 
 
-def test_a_target_below_the_published_step_is_never_silent() -> None:
+def test_target_below_the_published_step_is_logged() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
     learn(job, 0, 4)
-    assert "goes back from step 5 to 4: 1 committed steps are lost" in job.said()
+    assert "rolls back from step 5 to 4: 1 committed steps are lost" in job.said()
 
 
-def test_a_verdict_heard_after_the_next_steps_takes_none_of_them_back() -> None:
+def test_late_recovery_plan_does_not_roll_back_published_steps() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
     learn(job, 0, 5)
     job.tell(Progressed(worker=0, generation=1, step=7, published=7))
-    learn(job, 2, 5)  # the same verdict, from a node that took its time
+    learn(job, 2, 5)  # the same plan, from a slow node
     assert job.machine.state.published == 7 and "are lost" not in job.said()
 
 
-def test_twins_that_differ_are_named() -> None:
+def test_differing_replicas_are_reported() -> None:
     job = training()
     for worker, digest in ((0, "aa"), (1, "aa"), (2, "bb")):
         job.tell(FingerprintTaken(worker=worker, rank=worker, step=4, shard="s", digest=digest))

@@ -1,4 +1,4 @@
-"""Mode observe tells what it would do and does nothing; a failing self-check ends protection, never training."""
+"""Observe mode only records decisions, and a failed self-check disables protection but not training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def closed(job: Job) -> list[dict]:
 
 
 def touched(job: Job) -> list[object]:
-    """What observing must never do once the world has started."""
+    """Return the actions that observe mode must never take once the job has started."""
     begun = job.past.index(of(Announce, job.past)[0])
     return [a for a in job.past[begun + 1 :] if isinstance(a, (Announce, KillWorker, StartWorker))]
 
@@ -38,7 +38,7 @@ def twins(job: Job, *shards: str, digest: str = "d") -> None:
 # ---- observe ------------------------------------------------------------------------------------
 
 
-def test_a_death_becomes_an_incident_that_says_what_would_be_done_and_ends_the_job() -> None:
+def test_observed_death_is_recorded_and_ends_the_job() -> None:
     job = training(observe=True)
     twins(job, "a", "a", "a")
     job.die(1)
@@ -48,11 +48,11 @@ def test_a_death_becomes_an_incident_that_says_what_would_be_done_and_ends_the_j
     would = incident["would"]
     assert would["generation"] == 1 and would["replacements"] == {"1": 3} and would["course"] == "rebuilt"
     assert would["steps_lost"] == 0 and would["steps_recomputed"] == 1
-    assert "would append generation 1 and promote worker 3 to rank 1" in would["text"]
+    assert "would start generation 1 and promote worker 3 to rank 1" in would["text"]
     assert of(EndJob, job.past)[0].exit_code == 137 and touched(job) == []
 
 
-def test_observing_a_death_without_a_spare_says_that_one_would_have_to_be_found() -> None:
+def test_observed_death_without_a_spare_lists_the_vacant_rank() -> None:
     job = training(observe=True, spares=0)
     job.die(2, status=3)
     job.let_time_pass(0.02)
@@ -61,17 +61,17 @@ def test_observing_a_death_without_a_spare_says_that_one_would_have_to_be_found(
     assert of(EndJob, job.past)[0].exit_code == 3
 
 
-def test_observing_the_death_of_the_last_copy_says_how_many_steps_would_be_lost() -> None:
+def test_observed_loss_of_the_last_copy_reports_the_lost_steps() -> None:
     job = training(observe=True, published=40)
     twins(job, "a", "a", "b")
     job.die(2)
     job.let_time_pass(0.02)
     would = closed(job)[0]["would"]
     assert would["course"] == "rollback" and would["steps_lost"] == 40
-    assert "rank 2 has no live twin" in would["text"]
+    assert "rank 2 has no live replica" in would["text"]
 
 
-def test_observing_a_death_in_setup_says_that_every_rank_would_start_again() -> None:
+def test_observed_death_in_setup_reports_a_restart() -> None:
     job = started(observe=True)
     job.die(0)
     job.let_time_pass(0.02)
@@ -79,7 +79,7 @@ def test_observing_a_death_in_setup_says_that_every_rank_would_start_again() -> 
     assert of(EndJob, job.past)[0].exit_code == 137 and touched(job) == []
 
 
-def test_a_suspect_is_told_once_for_each_step_and_left_alone() -> None:
+def test_observed_suspect_is_recorded_once_and_not_killed() -> None:
     job = training(observe=True)
     for _ in range(5):
         job.tell(WorkerSuspected(worker=2, reason="stopped for 1 s"))
@@ -90,7 +90,7 @@ def test_a_suspect_is_told_once_for_each_step_and_left_alone() -> None:
     assert touched(job) == [] and job.machine.snapshot()["state"] == "running"
 
 
-def test_survivors_that_end_with_their_collectives_are_a_consequence_of_the_first_death() -> None:
+def test_survivors_that_exit_after_failed_collectives_are_not_victims() -> None:
     job = training(observe=True)
     job.die(0, status=EXIT_PEER_LOST)
     job.die(1)
@@ -101,7 +101,7 @@ def test_survivors_that_end_with_their_collectives_are_a_consequence_of_the_firs
     assert of(EndJob, job.past)[0].exit_code == 137
 
 
-def test_collectives_that_fail_though_nobody_died_end_an_observed_job_with_code_1() -> None:
+def test_failed_collectives_without_a_death_end_an_observed_job_with_code_1() -> None:
     job = training(observe=True)
     job.tell(FailureReported(worker=0, generation=0, reason="timed out"))
     job.die(0, status=EXIT_PEER_LOST)
@@ -111,7 +111,7 @@ def test_collectives_that_fail_though_nobody_died_end_an_observed_job_with_code_
     assert of(EndJob, job.past)[0].exit_code == 1
 
 
-def test_a_machines_error_is_observed_and_ends_the_job_as_the_scripts_own() -> None:
+def test_observed_hardware_error_ends_the_job_with_the_workers_code() -> None:
     job = training(observe=True)
     job.tell(ScriptFailed(worker=1, summary="RuntimeError: CUDA error", traceback="", hardware=True))
     [incident] = closed(job)
@@ -123,7 +123,7 @@ def test_a_machines_error_is_observed_and_ends_the_job_as_the_scripts_own() -> N
 # ---- self-checks --------------------------------------------------------------------------------
 
 
-def test_a_rank_whose_record_cannot_be_kept_is_not_replaced_and_the_others_are() -> None:
+def test_failed_record_check_unprotects_only_that_rank() -> None:
     job = training()
     job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
     shield = job.machine.snapshot()["protection"]
@@ -140,7 +140,7 @@ def test_a_rank_whose_record_cannot_be_kept_is_not_replaced_and_the_others_are()
     assert closed(job)[-1]["resolution"] == "unprotected"
 
 
-def test_protection_is_on_again_when_the_check_holds_again() -> None:
+def test_protection_resumes_when_the_check_passes() -> None:
     job = training()
     job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
     job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
@@ -153,7 +153,7 @@ def test_protection_is_on_again_when_the_check_holds_again() -> None:
     assert job.generation.ranks == (0, 3, 2)
 
 
-def test_twins_that_differ_switch_protection_off_and_training_goes_on() -> None:
+def test_differing_replicas_disable_protection_but_training_continues() -> None:
     job = training()
     twins(job, "a", "a")
     job.tell(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
@@ -165,8 +165,8 @@ def test_twins_that_differ_switch_protection_off_and_training_goes_on() -> None:
     assert job.generation.number == 0 and of(EndJob, job.past)[0].exit_code == 137
 
 
-@pytest.mark.parametrize("cause", ["record", "twins"])
-def test_a_controller_that_comes_back_knows_that_protection_is_off(cause: str) -> None:
+@pytest.mark.parametrize("cause", ["record", "replicas"])
+def test_restarted_controller_restores_the_protection_status(cause: str) -> None:
     job = training()
     if cause == "record":
         job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
@@ -178,7 +178,7 @@ def test_a_controller_that_comes_back_knows_that_protection_is_off(cause: str) -
     assert again.snapshot()["protection"] == job.machine.snapshot()["protection"]
 
 
-def test_a_check_of_a_worker_that_is_gone_means_nothing() -> None:
+def test_failed_check_of_a_non_member_is_ignored() -> None:
     job = training()
     job.tell(SelfCheckFailed(worker=3, check="record", reason=FULL))
-    assert job.machine.snapshot()["protection"]["on"], "a spare's record protects nobody"
+    assert job.machine.snapshot()["protection"]["on"], "a spare's check does not affect protection"

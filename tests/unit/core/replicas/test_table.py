@@ -1,4 +1,4 @@
-"""Which bytes have how many live twins: told from what ranks said, compared by digests, kept in the ledger."""
+"""The replica table: built from the ranks' descriptions, verified by digests and stored in the ledger."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GIGA = 10**9
 
 
 def parts(shard: int, *, optimizer: str | None = None) -> tuple[StatePart, ...]:
-    """1 GB of parameters and 2 GB of optimizer state of one shard, and 4 kB of a rank's own."""
+    """Return one shard with 1 GB of parameters and 2 GB of optimizer state, plus 4 kB of per-rank state."""
     kept = optimizer or f"o{shard}"
     return (
         StatePart(part="parameters", identity=f"p{shard}", tensors=3, bytes=GIGA, largest={"w": GIGA}),
@@ -41,7 +41,7 @@ def hashed(rank: int, shard: int, *, parameters: str = "", step: int = 2) -> Fin
 
 
 def book(shards: list[int], **hashes: str) -> ReplicaBook:
-    """One rank for each entry, holding that shard; `hashes`: r2="x" gives rank 2 another digest."""
+    """Return a table with one rank per entry of `shards`. Passing r2="x" gives rank 2 a different digest."""
     made = ReplicaBook(len(shards))
     for rank, shard in enumerate(shards):
         made.fingerprint(hashed(rank, shard, parameters=hashes.get(f"r{rank}", "")))
@@ -53,12 +53,12 @@ def on(*nodes: str) -> dict[int, Holder]:
     return {rank: Holder(rank, node) for rank, node in enumerate(nodes) if node}
 
 
-def test_twins_on_two_nodes_are_counted_and_verified() -> None:
+def test_replicas_on_two_nodes_are_counted_and_verified() -> None:
     table = book([0, 1, 0, 1]).table(on("a", "a", "b", "b"))
     line, level = replica_line(table)
     assert line == (
-        "state: 6 GB in 2 shards, every shard has 2 live copies on 2 nodes; "
-        "3 tensors and values of each rank (4 kB) have no twin: records"
+        "state: 6 GB in 2 shards, every shard has 2 live copies on 2 nodes; per-rank state: 3 tensors "
+        "and values (4 kB) without a replica, saved in state records"
     )
     assert level == "info"
     assert [(row["ranks"], row["copies"], row["nodes"], row["check"]) for row in table["shards"]] == [
@@ -68,11 +68,11 @@ def test_twins_on_two_nodes_are_counted_and_verified() -> None:
     assert [(row["name"], row["kept"], row["ranks"]) for row in table["alone"]] == [("bn.mean", "records", 4)]
 
 
-def test_a_shard_without_a_twin_is_named_with_its_size_and_what_its_loss_means() -> None:
+def test_shard_without_a_replica_is_reported_with_its_size_and_cost() -> None:
     table = book([0, 1, 1]).table(on("a", "a", "b"))
     line, level = replica_line(table)
     assert level == "warning"
-    assert "rank 0 has no twin: when it is lost, all ranks go back to the script's own checkpoint" in line
+    assert "rank 0 has no replica: if it is lost, all ranks roll back to the script's own checkpoint" in line
     assert [(row["name"], row["bytes"], row["kept"]) for row in table["alone"][:2]] == [
         ("w", GIGA, "nowhere"),
         ("w/exp_avg", GIGA, "nowhere"),
@@ -80,7 +80,7 @@ def test_a_shard_without_a_twin_is_named_with_its_size_and_what_its_loss_means()
     assert table["shards"][0]["check"] == "no twin"
 
 
-def test_optimizer_state_that_every_rank_keeps_a_part_of_has_one_copy_though_parameters_have_more() -> None:
+def test_sharded_optimizer_state_has_one_copy_although_parameters_have_two() -> None:
     made = ReplicaBook(2)
     for rank in range(2):
         event = described(rank, 0, optimizer=f"part {rank}")
@@ -96,7 +96,7 @@ def fields(event: StateDescribed) -> dict[str, object]:
     return {name: getattr(event, name) for name in event.__dataclass_fields__}
 
 
-def test_twins_whose_hashes_differ_are_no_twins() -> None:
+def test_differing_digests_are_reported_as_an_error() -> None:
     made = book([0, 0, 0], r2="other")
     table = made.table(on("a", "a", "b"))
     rows = {row["part"]: row for row in table["parts"]}
@@ -104,22 +104,22 @@ def test_twins_whose_hashes_differ_are_no_twins() -> None:
     assert rows["optimizer state"]["check"] == "verified"
     line, level = replica_line(table)
     assert level == "error"
-    assert "parameters of ranks 2 differ from their twins" in line
+    assert "parameters of ranks 2 differ from their replicas" in line
 
 
-def test_copies_that_all_lie_on_one_node_of_several_are_said() -> None:
+def test_all_copies_on_one_node_cause_a_warning() -> None:
     line, level = replica_line(book([0, 1, 0, 1]).table(on("a", "a", "a", "b")))
     assert level == "warning"
     assert "all copies of shard 0 (ranks 0, 2) are on node a" in line
 
 
-def test_a_dead_holder_counts_no_longer() -> None:
+def test_dead_worker_is_not_counted_as_a_copy() -> None:
     table = book([0, 0, 0]).table(on("a", "", "b"))
     assert table["least_copies"] == 2
     assert table["shards"][0]["workers"] == [0, 2]
 
 
-def test_digests_of_another_step_verify_nothing() -> None:
+def test_digests_of_different_steps_are_not_compared() -> None:
     made = ReplicaBook(2)
     for rank in range(2):
         made.fingerprint(hashed(rank, 0, step=2 + rank))
@@ -127,7 +127,7 @@ def test_digests_of_another_step_verify_nothing() -> None:
     assert made.table(on("a", "b"))["shards"][0]["check"] == "not checked"
 
 
-def test_the_ledger_keeps_the_whole_table() -> None:
+def test_table_round_trips_through_the_ledger() -> None:
     made = book([0, 1, 0, 1], r3="other")
     again = ReplicaBook.load(json.loads(json.dumps(made.body())))
     places = on("a", "a", "b", "b")
@@ -135,7 +135,7 @@ def test_the_ledger_keeps_the_whole_table() -> None:
     assert again.complete
 
 
-def test_sizes_and_ranks_in_words() -> None:
+def test_size_and_rank_formatting() -> None:
     assert [size(n) for n in (0, 999, 1200, 1_234_567, 999_900, 5 * GIGA)] == [
         *("0 B", "999 B", "1.2 kB", "1.23 MB", "1 MB", "5 GB")
     ]
@@ -143,7 +143,7 @@ def test_sizes_and_ranks_in_words() -> None:
     assert numbers(range(0, 40, 2)) == "0, 2, 4, 6, 8, 10, 12, 14 and 12 more"
 
 
-def test_sixteen_thousand_ranks_are_a_table_within_a_moment() -> None:
+def test_table_of_sixteen_thousand_ranks_is_built_quickly() -> None:
     world, shards = 16_384, 128
     made = ReplicaBook(world)
     for rank in range(world):
@@ -157,7 +157,7 @@ def test_sixteen_thousand_ranks_are_a_table_within_a_moment() -> None:
     assert (table["shard_count"], table["least_copies"], table["least_nodes"]) == (shards, 128, 128)
 
 
-# ---- the controller's machine ---------------------------------------------------------------------
+# ---- in `JobMachine` -----------------------------------------------------------------------------
 
 
 def of_two_nodes() -> Job:
@@ -176,14 +176,14 @@ def speak(job: Job) -> None:
         job.tell(StateDescribed(**{**fields(described(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
 
 
-def test_the_job_says_its_replicas_once_all_ranks_have_spoken_and_again_after_a_recovery() -> None:
+def test_summary_is_logged_when_complete_and_after_a_recovery() -> None:
     job = of_two_nodes()
     assert job.machine.replicas()["line"] == "not known yet: 0 of 3 ranks have made two updates"
     speak(job)
     lines = [a.text for a in of(Log, job.past) if a.text.startswith("state: ")]
     assert lines == [
-        "state: 3 GB in 1 shard, with 3 live copies on 2 nodes; "
-        "3 tensors and values of each rank (4 kB) have no twin: records"
+        "state: 3 GB in 1 shard, with 3 live copies on 2 nodes; per-rank state: 3 tensors and values "
+        "(4 kB) without a replica, saved in state records"
     ]
     job.die(job.generation.ranks[2])
     job.let_time_pass(0.1)
@@ -193,8 +193,8 @@ def test_the_job_says_its_replicas_once_all_ranks_have_spoken_and_again_after_a_
     assert len([a for a in of(Log, job.past) if a.text.startswith("state: ")]) == 2
 
 
-def test_of_a_world_that_is_started_again_no_rank_is_said_to_have_no_twin() -> None:
-    """The last description may be under way when a rank dies before setup is over."""
+def test_summary_is_not_logged_during_a_restart() -> None:
+    """The last description may be in flight when a rank dies during setup."""
     job = of_two_nodes()
     *first, last = job.generation.ranks
     for rank in range(len(first)):
@@ -204,7 +204,7 @@ def test_of_a_world_that_is_started_again_no_rank_is_said_to_have_no_twin() -> N
     assert "state: " not in job.said()
 
 
-def test_a_restarted_controller_and_a_reader_of_the_ledger_know_the_table() -> None:
+def test_table_is_restored_from_the_ledger() -> None:
     from keepstep.core.actions import Persist
 
     job = of_two_nodes()
@@ -217,11 +217,11 @@ def test_a_restarted_controller_and_a_reader_of_the_ledger_know_the_table() -> N
     assert past["shards"][0]["nodes"] == ["a", "b"]
 
 
-def test_a_world_that_starts_again_forgets_what_the_old_one_said() -> None:
+def test_restart_and_non_members_contribute_nothing_to_the_table() -> None:
     job = of_two_nodes()
     speak(job)
     job.machine.state.restarting = True
     assert job.machine.replicas()["least_copies"] == 0
     job = Job(JobMachine(JobConfig(world_size=3, spares=1)))
     job.tell(StateDescribed(**{**fields(described(0, 0)), "worker": 77}))  # type: ignore[arg-type]
-    assert job.machine.replicas()["described_ranks"] == 0, "only members may speak"
+    assert job.machine.replicas()["described_ranks"] == 0, "only members' descriptions count"

@@ -1,4 +1,4 @@
-"""Fill jobs: they use what nobody needs, leave before anybody needs it, and come back."""
+"""Backfill jobs run on idle slots, are evicted when a rank needs one, and are requeued."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def left(job: Job, fill: int, run: int = 1, status: int | None = -15) -> list[Ac
 
 
 def die(job: Job, worker: int) -> list[Action]:
-    """A death, and the moment for which others are waited for."""
+    """Kill a worker and let the window for collecting deaths pass."""
     return job.die(worker) + job.let_time_pass(0.05)
 
 
@@ -50,7 +50,7 @@ def stage(job: Job, fill: int) -> FillStage:
     return job.machine.state.fill.jobs[fill].stage
 
 
-def test_a_command_runs_on_the_slot_of_an_idle_spare_and_its_exit_code_is_told() -> None:
+def test_job_runs_on_a_spares_slot_and_its_exit_code_is_logged() -> None:
     job = training(spares=1)
     [start] = of(StartBackfill, add(job, 0, "make", "coffee"))
     assert (start.fill, start.run, start.node, start.slot) == (1, 1, "here", 3)
@@ -60,23 +60,23 @@ def test_a_command_runs_on_the_slot_of_an_idle_spare_and_its_exit_code_is_told()
     [start] = of(StartBackfill, add(job))
     left(job, 2, status=0)
     assert stage(job, 2) is FillStage.DONE
-    assert not job.let_time_pass(100.0), "what is over is not tried again"
+    assert not job.let_time_pass(100.0), "a finished job is not retried"
 
 
-def test_a_death_evicts_it_and_the_spare_counts_only_when_it_has_left() -> None:
+def test_death_evicts_the_job_before_the_spare_is_used() -> None:
     job = training(spares=1)
     add(job)
     told = die(job, 1)
     assert of(StopBackfill, told) == [StopBackfill(fill=1, run=1, node="here")] and not of(Announce, told)
     assert not of(Announce, job.let_time_pass(30.0)) and stage(job, 1) is FillStage.LEAVING
     [announced] = of(Announce, left(job, 1, status=0))
-    assert announced.generation.ranks == (0, 3, 2), "the spare that was parked all the time"
-    assert stage(job, 1) is FillStage.QUEUED, "what it did at SIGTERM is not its end"
-    assert "fill job 1 has left slot 3 of here within 0.50 s" in job.said()
+    assert announced.generation.ranks == (0, 3, 2), "the spare that was idle throughout"
+    assert stage(job, 1) is FillStage.QUEUED, "an evicted job is requeued even if it exits with 0"
+    assert "backfill job 1 has left slot 3 of here within 0.50 s" in job.said()
     assert not of(StartBackfill, job.let_time_pass(0.1)), "no slot is idle yet"
 
 
-def test_it_comes_back_with_the_word_that_it_ran_before() -> None:
+def test_evicted_job_restarts_with_resume_set() -> None:
     job = training(spares=1)
     add(job)
     die(job, 1)
@@ -86,20 +86,20 @@ def test_it_comes_back_with_the_word_that_it_ran_before() -> None:
     job.tell(WorkerIdle(worker=4, readiness="warm"))
     [start] = of(StartBackfill, job.last)
     assert (start.fill, start.run, start.slot, start.resume) == (1, 2, 1, True)
-    assert not job.tell(BackfillEnded(fill=1, run=1, status=0)), "an end of its first run, told again"
+    assert not job.tell(BackfillEnded(fill=1, run=1, status=0)), "a duplicate report of its first run"
     assert job.machine.state.fill.jobs[1].evicted == 1
 
 
-def test_a_spare_without_a_fill_job_is_taken_before_one_with() -> None:
+def test_spare_without_a_backfill_job_is_preferred() -> None:
     job = training(spares=2)
     [start] = of(StartBackfill, add(job))
-    assert start.slot == 4, "the best spare is borrowed last"
+    assert start.slot == 4, "the best spare's slot is used last"
     told = die(job, 0)
     assert not of(StopBackfill, told)
     assert of(Announce, told)[0].generation.ranks == (3, 1, 2)
 
 
-def test_the_lowest_priority_and_the_youngest_leave_first_and_start_last() -> None:
+def test_lowest_priority_and_newest_jobs_are_evicted_first_and_start_last() -> None:
     job = training(spares=3)
     for priority in (5, 0, 0):
         add(job, priority)
@@ -113,7 +113,7 @@ def test_the_lowest_priority_and_the_youngest_leave_first_and_start_last() -> No
     assert [start.fill for start in of(StartBackfill, job.past)] == [1, 3, 2]
 
 
-def test_one_eviction_does_for_one_rank_and_two_for_two() -> None:
+def test_one_job_is_evicted_per_vacant_rank() -> None:
     job = training(world_size=3, spares=2)
     add(job)
     add(job)
@@ -125,24 +125,24 @@ def test_one_eviction_does_for_one_rank_and_two_for_two() -> None:
     assert of(Announce, left(job, 1))[0].generation.ranks == (3, 4, 2)
 
 
-def test_a_move_evicts_as_many_as_it_lacks_and_goes_on_when_they_have_left() -> None:
+def test_migration_evicts_the_jobs_it_needs_and_then_proceeds() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     for _ in range(2):
         add(job)
     assert [end.fill for end in of(StopBackfill, job.tell(DrainRequested(node="b", reason="fan")))] == [2, 1]
-    assert "fill job 2 to leave" in str(job.machine.snapshot()["moves"])
+    assert "backfill job 2 to leave" in str(job.machine.snapshot()["moves"])
     lends = of(ServeMigration, left(job, 2)) + of(ServeMigration, left(job, 1))
     assert [lend.worker for lend in lends] == [2, 3]
 
 
-def test_a_move_to_a_node_whose_only_spare_is_borrowed_is_not_refused() -> None:
+def test_migration_to_a_node_with_a_backfill_job_is_accepted() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     add(job)
     assert job.machine.refusal(MigrationRequested(rank=0, to="b")) is None
     assert of(StopBackfill, job.tell(MigrationRequested(rank=0, to="b")))
 
 
-def test_a_drained_node_is_left_and_gets_no_fill_job() -> None:
+def test_drain_moves_a_backfill_job_to_another_node() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=2, shards="xx")
     [start] = of(StartBackfill, add(job))
     assert of(StopBackfill, job.tell(DrainRequested(node=start.node, reason="fan")))
@@ -150,7 +150,7 @@ def test_a_drained_node_is_left_and_gets_no_fill_job() -> None:
     assert again.node != start.node
 
 
-def test_none_starts_in_setup_in_a_recovery_or_on_a_spare_that_was_not_told_to_build() -> None:
+def test_no_job_starts_during_setup_or_recovery() -> None:
     job = training(published=0)
     assert not of(StartBackfill, add(job))
     assert of(StartBackfill, job.tell(Progressed(worker=0, generation=0, step=3, published=3)))
@@ -160,14 +160,14 @@ def test_none_starts_in_setup_in_a_recovery_or_on_a_spare_that_was_not_told_to_b
     assert job.machine.state.incident is not None and not of(StartBackfill, add(job))
 
 
-def test_a_removed_one_leaves_its_slot_or_the_queue_and_does_not_come_back() -> None:
+def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
     job = training(spares=1)
     add(job)
     add(job)
     job.tell(BackfillRemoved(fill=2))
     assert stage(job, 2) is FillStage.REMOVED
     assert of(StopBackfill, job.tell(BackfillRemoved(fill=1)))
-    assert job.machine.refusal(BackfillRemoved(fill=1)) == "fill job 1 is being removed already"
+    assert job.machine.refusal(BackfillRemoved(fill=1)) == "backfill job 1 is already being removed"
     left(job, 1)
     assert stage(job, 1) is FillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
 
@@ -175,18 +175,18 @@ def test_a_removed_one_leaves_its_slot_or_the_queue_and_does_not_come_back() -> 
 @pytest.mark.parametrize(
     ("event", "text"),
     [
-        (BackfillRemoved(fill=2000), "there is no fill job 2000"),
-        (BackfillAdded(command=("x",), directory=""), "1000 fill jobs wait already"),
+        (BackfillRemoved(fill=2000), "there is no backfill job 2000"),
+        (BackfillAdded(command=("x",), directory=""), "1000 backfill jobs are waiting"),
     ],
 )
-def test_what_cannot_be_done_has_a_reason(event: BackfillAdded | BackfillRemoved, text: str) -> None:
+def test_rejected_request_has_a_reason(event: BackfillAdded | BackfillRemoved, text: str) -> None:
     job = training(spares=0)
     for _ in range(MOST_WAITING):
         add(job)
     assert text in str(job.machine.refusal(event))
 
 
-def test_those_that_ended_long_ago_are_forgotten_and_no_number_is_given_twice() -> None:
+def test_old_finished_jobs_are_dropped_and_numbers_are_not_reused() -> None:
     job = training(spares=1)
     for number in range(1, KEPT_ENDED + 11):
         add(job)
@@ -196,7 +196,7 @@ def test_those_that_ended_long_ago_are_forgotten_and_no_number_is_given_twice() 
     assert max(job.machine.state.fill.jobs) == KEPT_ENDED + 11
 
 
-def test_the_loss_of_its_node_and_the_return_of_its_agent_queue_it_again() -> None:
+def test_job_is_requeued_when_its_node_or_agent_is_lost() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=2, shards="xx")
     [start] = of(StartBackfill, add(job))
     job.tell(AgentLost(node=start.node, reason="gone"))
@@ -211,10 +211,10 @@ def test_the_loss_of_its_node_and_the_return_of_its_agent_queue_it_again() -> No
     assert of(StopBackfill, came_back) == [
         StopBackfill(fill=1, run=1, node=start.node),
         StopBackfill(fill=9, run=4, node=start.node),
-    ], "what it was given up for goes on there"
+    ], "runs that were written off are stopped"
 
 
-def test_an_agent_that_comes_back_hears_again_who_must_leave() -> None:
+def test_eviction_is_resent_to_a_rejoining_agent() -> None:
     job = training(spares=1)
     add(job)
     die(job, 1)
@@ -222,7 +222,7 @@ def test_an_agent_that_comes_back_hears_again_who_must_leave() -> None:
     assert of(StopBackfill, again) == [StopBackfill(fill=1, run=1, node="here")]
 
 
-def test_the_queue_outlives_the_controller() -> None:
+def test_queue_survives_a_controller_restart() -> None:
     job = training(spares=1)
     add(job, 0, "first")
     add(job, 7, "second")
@@ -230,7 +230,7 @@ def test_the_queue_outlives_the_controller() -> None:
     entries = [action for action in job.past if isinstance(action, Persist)]
     later = Job(JobMachine.resume(job.machine.config, entries))
     later.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3), fills={1: 1}))
-    assert of(StopBackfill, later.past), "it is told once more"
+    assert of(StopBackfill, later.past), "the eviction is resent"
     for worker in (0, 2, 3):
         if worker == 3:
             later.tell(WorkerIdle(worker=3, readiness="warm"))
@@ -239,7 +239,7 @@ def test_the_queue_outlives_the_controller() -> None:
     assert [one.command for one in later.machine.state.fill.queued()] == [("second",), ("first",)]
 
 
-def test_a_world_that_starts_again_waits_for_the_slots_and_only_for_those_that_can_be_heard() -> None:
+def test_job_restart_waits_for_evictions() -> None:
     job = training(spares=1)
     add(job)
     state = job.machine.state
@@ -254,7 +254,7 @@ def test_a_world_that_starts_again_waits_for_the_slots_and_only_for_those_that_c
     assert any(a.generation.fresh for a in of(Announce, left(job, 1)))
 
 
-def test_a_hot_spare_over_its_limit_makes_room_for_a_warm_one() -> None:
+def test_hot_spare_over_the_memory_limit_is_replaced_by_a_warm_one() -> None:
     job = training(spares=1, spare_memory_bytes=1000)
     assert of(StandBy, job.past)
     [kill] = of(KillWorker, job.tell(WorkerIdle(worker=3, readiness="hot", held_bytes=1001)))
@@ -262,7 +262,7 @@ def test_a_hot_spare_over_its_limit_makes_room_for_a_warm_one() -> None:
     die(job, 3)
     job.let_time_pass(10.0)
     told = job.tell(WorkerIdle(worker=4, readiness="warm"))
-    assert not of(StandBy, told) and of(StartBackfill, add(job)), "it is idle all the same"
+    assert not of(StandBy, told) and of(StartBackfill, add(job)), "a warm spare's slot is idle too"
     entries = [action for action in job.past if isinstance(action, Persist)]
     assert JobMachine.resume(job.machine.config, entries).state.spares_stay_warm
 

@@ -1,4 +1,4 @@
-"""Planned moves: prepared while training goes on, switched once, given up without a trace, never in a failure's way."""
+"""Live migration: preparation, the switch, cancellation and interaction with failures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from tests.unit.core.harness import Job, of, training
 
 
 def prepare(job: Job, rank: int, **more: str) -> Prepare:
-    """Ask for a move and let its source answer; what the target is told."""
+    """Request a migration, have the source reply, and return the target's `Prepare`."""
     [lend] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
     [told] = of(
         Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
@@ -72,11 +72,11 @@ def vote(job: Job, worker: int, target: int = 6) -> list[Action]:
     )
 
 
-def test_a_move_is_told_ahead_and_retires_its_source_once_all_have_resumed() -> None:
+def test_migration_is_announced_ahead_and_retires_its_source_after_resuming() -> None:
     job = training(spares=1)
     told = prepare(job, 1)
     assert (told.worker, told.rank, told.source, told.address) == (3, 1, 1, "x:1")
-    assert job.generation.number == 0, "nothing is announced while the target prepares itself"
+    assert job.generation.number == 0, "nothing is announced while the target prepares"
     [ahead] = of(Announce, ready(job, told))
     assert ahead.ahead and ahead.generation.planned
     assert ahead.generation.ranks == (0, 3, 2) and ahead.generation.donors == {1: 1}
@@ -84,7 +84,7 @@ def test_a_move_is_told_ahead_and_retires_its_source_once_all_have_resumed() -> 
     assert not now.ahead and now.generation == ahead.generation
     job.resume_all(7)
     [kill] = of(KillWorker, job.last)
-    assert kill.worker == 1 and "has moved to worker 3" in kill.reason
+    assert kill.worker == 1 and "has migrated to worker 3" in kill.reason
     [closed] = job.persisted("incident_closed")
     assert (closed["cause"], closed["resolution"], closed["steps_recomputed"]) == ("migration", "moved", 0)
     job.die(1)
@@ -92,8 +92,8 @@ def test_a_move_is_told_ahead_and_retires_its_source_once_all_have_resumed() -> 
     assert job.machine.state.incident is None
 
 
-def test_the_incident_tells_of_the_copy_that_the_switch_was_made_with() -> None:
-    """The first one did not fit into a step; for the next one the source waited a moment."""
+def test_incident_records_the_final_copy() -> None:
+    """The first copy does not fit into a step, so the source pauses for the second."""
     job = training(spares=1)
     told = prepare(job, 1)
     job.tell(MigrationTargetReady(worker=told.worker, rank=1, bytes=0, seconds=0.0, fits=False))
@@ -105,14 +105,14 @@ def test_the_incident_tells_of_the_copy_that_the_switch_was_made_with() -> None:
     assert (moved["copied_bytes"], moved["fits"]) == (10, True)
 
 
-def test_a_target_that_dies_while_it_is_prepared_is_replaced_and_no_rank_is_touched() -> None:
+def test_target_that_dies_while_preparing_is_replaced_without_an_incident() -> None:
     job = training(spares=2)
     told = prepare(job, 1)
     [lend] = of(ServeMigration, job.die(told.worker))
     assert lend.target == 4 and job.generation.number == 0 and job.machine.state.incident is None
 
 
-def test_a_move_whose_targets_die_again_and_again_is_given_up() -> None:
+def test_migration_is_canceled_after_three_lost_targets() -> None:
     job = training(spares=3)
     told = prepare(job, 1)
     for target in (3, 4, 5):
@@ -129,10 +129,10 @@ def test_the_source_takes_its_rank_back_when_the_target_dies_in_the_switch() -> 
     assert job.generation.number == 2 and job.generation.ranks == (0, 1, 2) and not job.generation.donors
     assert not of(Announce, job.past)[-1].ahead
     job.resume_all(7)
-    assert job.machine.state.moves.by_rank[1].target != 3, "the move is tried again"
+    assert job.machine.state.moves.by_rank[1].target != 3, "the migration is retried"
 
 
-def test_a_source_that_dies_while_its_target_prepares_is_a_crash_with_that_heir() -> None:
+def test_prepared_target_replaces_a_source_that_dies() -> None:
     job = training(spares=2)
     for spare in (3, 4):
         job.tell(WorkerIdle(worker=spare, readiness="hot"))
@@ -145,7 +145,7 @@ def test_a_source_that_dies_while_its_target_prepares_is_a_crash_with_that_heir(
     assert not job.machine.state.moves.by_rank
 
 
-def test_another_ranks_crash_takes_the_spare_that_no_move_has_claimed() -> None:
+def test_other_ranks_failure_uses_an_unclaimed_spare() -> None:
     job = training(spares=2)
     told = prepare(job, 2)
     job.die(0)
@@ -153,9 +153,7 @@ def test_another_ranks_crash_takes_the_spare_that_no_move_has_claimed() -> None:
     assert told.worker not in job.generation.ranks
 
 
-def test_a_move_begins_anew_after_another_ranks_crash_since_its_source_lends_nothing_in_a_new_generation() -> (
-    None
-):
+def test_migration_starts_over_after_another_ranks_failure() -> None:
     job = training(spares=2)
     told = prepare(job, 2)
     job.die(0)
@@ -164,7 +162,7 @@ def test_a_move_begins_anew_after_another_ranks_crash_since_its_source_lends_not
     assert [(lend.worker, lend.target) for lend in of(ServeMigration, job.past)] == [(2, told.worker)] * 2
 
 
-def test_a_move_to_a_slot_with_a_fill_job_waits_until_that_has_left() -> None:
+def test_migration_waits_for_the_eviction_of_a_backfill_job() -> None:
     job = training(spares=0, slots=4)
     job.tell(BackfillAdded(command=("x",), directory=""))
     [start] = of(StartBackfill, job.past)
@@ -176,7 +174,7 @@ def test_a_move_to_a_slot_with_a_fill_job_waits_until_that_has_left() -> None:
     assert lend.target == worker.worker
 
 
-def test_a_crash_during_the_switch_keeps_the_donor_until_everybody_has_resumed() -> None:
+def test_failure_during_the_switch_keeps_the_donor_until_all_have_resumed() -> None:
     job = training(spares=2)
     ready(job, prepare(job, 1))
     job.die(0)
@@ -188,7 +186,7 @@ def test_a_crash_during_the_switch_keeps_the_donor_until_everybody_has_resumed()
     assert [kill.worker for kill in of(KillWorker, job.last)] == [1]
 
 
-def test_a_failure_before_the_switch_makes_all_enter_it_at_once() -> None:
+def test_failure_report_forces_a_pending_switch() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     [now] = of(
@@ -197,14 +195,14 @@ def test_a_failure_before_the_switch_makes_all_enter_it_at_once() -> None:
     assert not now.ahead and now.generation.number == 1
 
 
-def test_a_switch_that_does_not_come_is_entered_at_its_limit() -> None:
+def test_pending_switch_is_forced_at_its_timeout() -> None:
     job = training(spares=1, switch_timeout_s=5.0)
     ready(job, prepare(job, 1))
     [now] = of(Announce, job.let_time_pass(6.0))
     assert not now.ahead and now.generation.number == 1
 
 
-def test_a_move_without_a_spare_starts_a_worker_and_waits_for_it() -> None:
+def test_migration_without_a_spare_starts_a_worker() -> None:
     job = training(spares=0, slots=4)
     [start] = of(StartWorker, job.tell(MigrationRequested(rank=1)))
     assert job.machine.state.moves.by_rank[1].waits == f"worker {start.worker} to start"
@@ -222,14 +220,14 @@ def test_a_move_without_a_spare_starts_a_worker_and_waits_for_it() -> None:
         (UndrainRequested(node="a"), "node a is not being drained"),
     ],
 )
-def test_what_cannot_be_done_has_a_reason(request_: MigrationRequested, text: str) -> None:
+def test_rejected_request_has_a_reason(request_: MigrationRequested, text: str) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     assert text in str(job.machine.refusal(request_))
     job.tell(request_)
     assert not job.machine.state.moves.by_rank and not job.machine.state.moves.draining
 
 
-def test_a_move_to_a_named_node_goes_there_and_nowhere_else() -> None:
+def test_migration_uses_only_the_requested_node() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 1}, world_size=4, shards="xxxx")
     workers = job.machine.state.members.workers
     for rank, node in ((0, "d"), (1, "c")):
@@ -238,15 +236,15 @@ def test_a_move_to_a_named_node_goes_there_and_nowhere_else() -> None:
     assert "node d is full" in str(job.machine.refusal(MigrationRequested(rank=2, to="d")))
 
 
-def test_a_job_in_setup_or_in_observation_moves_nothing() -> None:
+def test_migration_is_rejected_in_setup_and_observe_mode() -> None:
     young = Job(JobMachine(JobConfig(world_size=1)))
     young.tell(AgentJoined(node="here", slots=1))
-    assert "in its setup" in str(young.machine.refusal(MigrationRequested(rank=0)))
+    assert "still in setup" in str(young.machine.refusal(MigrationRequested(rank=0)))
     watching = training(observe=True)
     assert "observe" in str(watching.machine.refusal(MigrationRequested(rank=0)))
 
 
-def test_a_drained_node_loses_all_its_ranks_together_and_gets_nothing_new() -> None:
+def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     lends = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
     assert [lend.worker for lend in lends] == [2, 3]
@@ -260,7 +258,7 @@ def test_a_drained_node_loses_all_its_ranks_together_and_gets_nothing_new() -> N
     vote(job, 0)
     job.resume_all(9)
     assert sorted(kill.worker for kill in of(KillWorker, job.last)) == [2, 3]
-    assert "node b is drained: no rank is played there any more" in job.said()
+    assert "node b is drained: it no longer runs any ranks" in job.said()
     for worker in (2, 3):
         job.die(worker)
     assert not of(StartWorker, job.let_time_pass(10.0))
@@ -268,7 +266,7 @@ def test_a_drained_node_loses_all_its_ranks_together_and_gets_nothing_new() -> N
     assert {order.node for order in of(StartWorker, job.let_time_pass(10.0))} == {"b"}
 
 
-def test_a_drain_that_finds_one_spare_moves_one_rank_and_says_what_the_other_waits_for() -> None:
+def test_drain_with_one_spare_migrates_one_rank_and_the_other_waits() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx")
     [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
     [told] = of(
@@ -279,7 +277,7 @@ def test_a_drain_that_finds_one_spare_moves_one_rank_and_says_what_the_other_wai
     assert job.machine.state.moves.by_rank[3].waits == "a spare"
 
 
-def test_with_whole_nodes_as_the_unit_a_drain_waits_for_all_its_targets() -> None:
+def test_drain_waits_for_all_targets_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
     [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
     [told] = of(
@@ -288,14 +286,14 @@ def test_with_whole_nodes_as_the_unit_a_drain_waits_for_all_its_targets() -> Non
     assert not of(Announce, ready(job, told))
 
 
-def test_with_whole_nodes_as_the_unit_a_rank_takes_its_whole_node_along_to_one_other_node() -> None:
+def test_migration_moves_all_ranks_to_one_node_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 2}, world_size=4, shards="xxxx", replace_unit="node")
     lends = of(ServeMigration, job.tell(MigrationRequested(rank=2, reason="hot", by="me")))
     assert [lend.worker for lend in lends] == [2, 3]
     workers = job.machine.state.members.workers
-    assert {workers[lend.target].node for lend in lends} == {"d"}, "not on c, where only one has room"
+    assert {workers[lend.target].node for lend in lends} == {"d"}, "node c has room for only one"
     assert not of(ServeMigration, job.tell(MigrationRequested(rank=3, reason="hot", by="me"))), (
-        "it moves already"
+        "it is already migrating"
     )
     told = [
         of(Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
@@ -305,7 +303,7 @@ def test_with_whole_nodes_as_the_unit_a_rank_takes_its_whole_node_along_to_one_o
     assert of(Announce, ready(job, told[0]))[0].generation.donors == {2: 2, 3: 3}
 
 
-def test_an_agent_that_comes_back_hears_of_its_moves_again() -> None:
+def test_migration_commands_are_resent_to_a_rejoining_agent() -> None:
     job = training(spares=1)
     prepare(job, 1)
     again = job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
@@ -329,14 +327,14 @@ def restarted(job: Job, earlier: Sequence[Action] = ()) -> Job:
     return later
 
 
-def test_a_move_that_was_asked_for_begins_anew_after_the_controllers_restart() -> None:
+def test_migration_starts_over_after_a_controller_restart() -> None:
     job = training(spares=1)
     prepare(job, 1)
     later = restarted(job)
     assert [(lend.worker, lend.target) for lend in of(ServeMigration, later.past)] == [(1, 3)]
 
 
-def test_a_planned_generation_is_entered_after_the_controllers_restart_and_its_donor_retires() -> None:
+def test_pending_switch_completes_after_a_controller_restart() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     later = restarted(job)
@@ -349,17 +347,17 @@ def test_a_planned_generation_is_entered_after_the_controllers_restart_and_its_d
     assert third.generation.number == 1 and not third.machine.state.gone()
 
 
-def test_a_drain_outlives_the_controller() -> None:
+def test_drain_survives_a_controller_restart() -> None:
     job = training(spares=1)
     job.tell(DrainRequested(node="here", reason="fan"))
     assert restarted(job).machine.state.moves.draining == {"here": "fan"}
 
 
-def test_a_node_that_is_about_to_leave_is_drained_until_it_has_left_or_joined_anew() -> None:
+def test_leaving_node_is_drained_until_it_has_left_or_rejoined() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=3, shards="xxx")
     [lend] = of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
     assert (lend.worker, lend.target) == (2, 3)
-    assert not job.tell(LeaveAnnounced(node="b", reason="SIGTERM")), "said twice"
+    assert not job.tell(LeaveAnnounced(node="b", reason="SIGTERM")), "a duplicate"
     assert restarted(job).machine.state.moves.leaving == {"b"}
     [told] = of(Prepare, job.tell(MigrationSourceReady(worker=2, target=3, address="x:1")))
     ready(job, told)
@@ -374,7 +372,7 @@ def test_a_node_that_is_about_to_leave_is_drained_until_it_has_left_or_joined_an
     assert not restarted(job).machine.state.moves.draining.keys() - {"a"}
 
 
-def test_a_node_that_could_not_be_drained_in_time_is_lost_like_any_other() -> None:
+def test_node_that_leaves_before_it_is_drained_is_lost() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=3, shards="xxx")
     assert not of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
     job.tell(AgentLost(node="b", reason="SIGTERM"))
@@ -383,7 +381,7 @@ def test_a_node_that_could_not_be_drained_in_time_is_lost_like_any_other() -> No
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_target_that_dies_while_it_is_prepared_is_no_death_of_a_rank_in_whatever_order_it_is_heard(
+def test_target_death_never_affects_a_rank_in_any_event_order(
     seed: int,
 ) -> None:
     rng = random.Random(seed)
@@ -417,4 +415,4 @@ def test_a_target_that_dies_while_it_is_prepared_is_no_death_of_a_rank_in_whatev
     closed = job.persisted("incident_closed")
     assert {incident["cause"] for incident in closed} == {"migration"}, job.said()
     assert closed[-1]["resolution"] == "moved" and not dead & set(job.generation.ranks)
-    assert (job.generation.ranks[0], job.generation.ranks[2]) == (0, 2), "no other rank is touched"
+    assert (job.generation.ranks[0], job.generation.ranks[2]) == (0, 2), "no other rank is affected"

@@ -1,4 +1,4 @@
-"""Which node plays which ranks when a world starts: the user's order, so many each, spare nodes never."""
+"""Initial rank placement follows node ranks and `ranks_per_node`, and avoids spare-only nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.core.harness import Job, of
 
 SPARE = {"keepstep": "spare", "node_rank": "2"}
 NODES = {
-    # The names say another order than the places.
+    # The alphabetical order differs from the node ranks.
     "zeus": AgentJoined(node="zeus", slots=3, labels={"node_rank": "0"}),
     "apollo": AgentJoined(node="apollo", slots=3, labels={"node_rank": "1"}),
     "spare": AgentJoined(node="spare", slots=3, labels=SPARE),
@@ -21,7 +21,7 @@ NODES = {
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(NODES)))
-def test_ranks_follow_the_users_order_whoever_joins_first(order: tuple[str, ...]) -> None:
+def test_ranks_follow_node_ranks_in_any_join_order(order: tuple[str, ...]) -> None:
     job = Job(JobMachine(JobConfig(world_size=4, spares=3, nodes=2, ranks_per_node=2)))
     for name in order:
         job.tell(NODES[name])

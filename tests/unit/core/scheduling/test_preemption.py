@@ -1,4 +1,4 @@
-"""Machines of others: brought in when a rank has nowhere to go, written down before each step, given back."""
+"""Machines are preempted when a rank has nowhere to run, and returned afterwards."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SPARE = {"keepstep": "spare"}
 
 
 def lacking(**config) -> Job:
-    """A job of two nodes that has lost one, with nowhere to go."""
+    """Return a two-node job that has lost one node and has no spare or free slot."""
     job = cluster({"a": 1, "b": 1}, world_size=2, shards="xx", borrows=True, **config)
     job.tell(AgentLost(node="b", reason="gone"))
     job.let_time_pass(0.05)
@@ -39,7 +39,7 @@ def found(job: Job) -> list:
     return job.tell(PreemptibleFound(number=1, job="17", machine="n5"))
 
 
-def test_a_rank_with_nowhere_to_go_borrows_one_machine_and_plays_there() -> None:
+def test_vacant_rank_preempts_one_machine_and_runs_there() -> None:
     job = lacking()
     assert of(FindPreemptible, job.past) == [FindPreemptible(number=1)]
     assert not of(FindPreemptible, job.let_time_pass(20.0)), "one at a time"
@@ -48,7 +48,7 @@ def test_a_rank_with_nowhere_to_go_borrows_one_machine_and_plays_there() -> None
         PreemptMachine(number=1, machine="n5", lent_job="17", node="borrowed-1")
     ]
     [note] = [body for body in job.persisted("note") if body.get("stage") == "taking"]
-    assert (note["lent_job"], note["machine"]) == ("17", "n5"), "written down before it is done"
+    assert (note["lent_job"], note["machine"]) == ("17", "n5"), "the step is persisted"
     job.tell(MachinePreempted(number=1, agent_job="18", seconds=0.2))
     [start] = of(StartWorker, job.tell(AgentJoined(node="borrowed-1", slots=1, labels=SPARE)))
     assert start.node == "borrowed-1"
@@ -57,10 +57,10 @@ def test_a_rank_with_nowhere_to_go_borrows_one_machine_and_plays_there() -> None
     [back] = of(ReturnMachine, job.tell(AgentLost(node="borrowed-1", reason="scancel")))
     assert back == ReturnMachine(number=1, lent_job="17", agent_job="18")
     job.tell(MachineReturned(number=1))
-    assert "n5 is given back: job 17 may run again" in job.said()
+    assert "returned n5: job 17 may run again" in job.said()
 
 
-def test_a_job_that_ends_owes_what_it_has() -> None:
+def test_held_machines_are_listed_for_return() -> None:
     job = lacking()
     assert not job.machine.to_give_back()
     found(job)
@@ -69,27 +69,27 @@ def test_a_job_that_ends_owes_what_it_has() -> None:
     assert job.machine.to_give_back() == [ReturnMachine(number=1, lent_job="17", agent_job="18")]
 
 
-def test_an_idle_machine_is_borrowed_from_nobody() -> None:
+def test_idle_machine_is_acquired_without_requeuing_a_job() -> None:
     job = lacking()
     [take] = of(PreemptMachine, job.tell(PreemptibleFound(number=1, machine="n5")))
-    assert (take.machine, take.lent_job) == ("n5", "") and "n5 is idle, and is borrowed" in job.said()
+    assert (take.machine, take.lent_job) == ("n5", "") and "acquiring the idle machine n5" in job.said()
     [back] = of(
         ReturnMachine, job.tell(MachinePreempted(number=1, agent_job="18", detail="it was taken by somebody"))
     )
     assert (back.lent_job, back.agent_job) == ("", "18")
     job.tell(MachineReturned(number=1))
-    assert job.said().endswith("n5 is given back")
+    assert job.said().endswith("returned n5")
 
 
-def test_a_lender_without_a_machine_is_asked_again_after_a_while() -> None:
+def test_failed_search_is_retried_later() -> None:
     job = lacking()
     job.tell(PreemptibleFound(number=1, detail="no job is there"))
-    assert "no machine can be borrowed: no job is there" in job.said()
+    assert "no machine can be preempted: no job is there" in job.said()
     assert not of(FindPreemptible, job.let_time_pass(ASK_AGAIN_S - 1))
     assert of(FindPreemptible, job.let_time_pass(2)) == [FindPreemptible(number=2)]
 
 
-def test_a_machine_that_cannot_be_taken_or_whose_agent_does_not_come_is_given_back() -> None:
+def test_machine_is_returned_if_preemption_fails_or_its_agent_never_joins() -> None:
     job = lacking()
     found(job)
     assert of(ReturnMachine, job.tell(MachinePreempted(number=1, detail="Invalid job id")))
@@ -99,10 +99,10 @@ def test_a_machine_that_cannot_be_taken_or_whose_agent_does_not_come_is_given_ba
     [back] = of(ReturnMachine, job.let_time_pass(JOIN_LIMIT_S + 1))
     assert back.agent_job == "18"
     job.tell(MachineReturned(number=1, detail="the command hangs"))
-    assert "job 17 was not released, somebody must do it: the command hangs" in job.said()
+    assert "job 17 was not released and needs manual action: the command hangs" in job.said()
 
 
-def test_a_restarted_controller_gives_back_what_its_forerunner_was_about_to_take() -> None:
+def test_restarted_controller_returns_a_machine_whose_preemption_was_interrupted() -> None:
     job = lacking()
     found(job)
     entries = [action for action in job.past if isinstance(action, Persist)]
@@ -112,7 +112,7 @@ def test_a_restarted_controller_gives_back_what_its_forerunner_was_about_to_take
     assert any(one.lent_job == "17" for one in of(ReturnMachine, later.let_time_pass(JOIN_LIMIT_S + 1)))
 
 
-def test_a_move_without_a_target_borrows_too_and_a_job_without_a_lender_asks_nobody() -> None:
+def test_migration_without_a_target_preempts_only_if_enabled() -> None:
     job = training(world_size=2, spares=0, borrows=True)
     assert of(FindPreemptible, job.tell(MigrationRequested(rank=0)))
     job = training(world_size=2, spares=0)

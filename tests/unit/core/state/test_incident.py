@@ -1,4 +1,4 @@
-"""The few members whose times are kept are those that a look at every member would choose."""
+"""`MemberTimes` selects the same slowest members as a full scan, in linear time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from keepstep.core.state.incident import MemberTimes
 COUNT = 4
 
 
-def test_what_is_put_together_for_a_few_is_what_each_had_told() -> None:
+def test_slowest_members_match_a_full_scan() -> None:
     for seed in range(200):
         chance = random.Random(seed)
         times, each, now_s = MemberTimes(), dict[int, dict[str, Any]](), 0.0
@@ -37,7 +37,7 @@ def test_what_is_put_together_for_a_few_is_what_each_had_told() -> None:
         assert times.slowest(COUNT) == [{"worker": n, **each[n]} for n in slowest[:COUNT]], seed
 
 
-def test_thousands_that_resume_one_by_one_at_the_same_moment_cost_no_more_than_their_number() -> None:
+def test_selection_time_is_linear_for_simultaneous_resumes() -> None:
     def spent_s(count: int) -> float:
         times, best_s = MemberTimes(), float("inf")
         for worker in range(count):
@@ -48,4 +48,4 @@ def test_thousands_that_resume_one_by_one_at_the_same_moment_cost_no_more_than_t
             best_s = min(best_s, time.process_time() - began_s)
         return best_s
 
-    assert spent_s(16_000) < 30 * spent_s(1_600)  # ten times the number; its square would be a hundred
+    assert spent_s(16_000) < 30 * spent_s(1_600)  # 10 times the members; quadratic cost would be 100 times

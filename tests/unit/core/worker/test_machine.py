@@ -1,4 +1,4 @@
-"""Promises of the worker's machine, row by row of the protocol's table."""
+"""The transitions of `WorkerMachine`."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_fresh_generation_starts_at_step_zero_without_a_vote() -> None:
     assert machine.has_state
 
 
-def test_a_passed_gate_publishes_the_steps_before_it_and_the_block_end_commits() -> None:
+def test_passed_barrier_publishes_earlier_steps_and_the_block_end_commits() -> None:
     machine = running(steps=3)
     assert machine.step(GradientsCompleted()) == [EnterGate(pending=0)]
     assert machine.attempt == Attempt(0, 3)
@@ -83,7 +83,7 @@ def test_a_passed_gate_publishes_the_steps_before_it_and_the_block_end_commits()
     assert (machine.step_count, machine.attempt, machine.lineage.step) == (4, None, 4)
 
 
-def test_a_failed_gate_keeps_the_gradients_and_complains() -> None:
+def test_failed_barrier_keeps_the_gradients_and_reports_the_failure() -> None:
     machine = running()
     machine.step(GradientsCompleted())
     assert machine.step(CollectiveFailed(reason="closed")) == [Complain(generation=0, reason="closed")]
@@ -92,7 +92,7 @@ def test_a_failed_gate_keeps_the_gradients_and_complains() -> None:
     assert machine.phase is WorkerPhase.WAIT
 
 
-def test_an_interrupt_cuts_at_once_and_turns_round_at_the_safe_point() -> None:
+def test_interrupt_aborts_at_once_and_reconnects_at_the_safe_point() -> None:
     machine = running()
     machine.step(StepStarted())
     assert machine.step(Interrupted(generation=SECOND)) == [CutGroups()]
@@ -100,7 +100,7 @@ def test_an_interrupt_cuts_at_once_and_turns_round_at_the_safe_point() -> None:
     assert machine.step(SafePointReached()) == [Connect(generation=SECOND)]
 
 
-def test_gradients_that_complete_after_the_cut_are_rubbish() -> None:
+def test_gradients_completed_after_an_abort_are_discarded() -> None:
     machine = running()
     machine.step(Interrupted(generation=SECOND))
     assert machine.step(GradientsCompleted()) == [Connect(generation=SECOND)]
@@ -118,7 +118,7 @@ def test_an_interrupt_during_the_update_waits_for_the_end_of_the_block() -> None
     assert machine.step_count == 1
 
 
-def test_an_interrupt_of_the_own_or_an_older_generation_is_ignored() -> None:
+def test_interrupt_of_the_current_or_an_older_generation_is_ignored() -> None:
     machine = running()
     machine.step(Interrupted(generation=SECOND))
     machine.step(SafePointReached())
@@ -127,7 +127,7 @@ def test_an_interrupt_of_the_own_or_an_older_generation_is_ignored() -> None:
     assert machine.generation == SECOND
 
 
-def test_a_second_interrupt_during_recovery_starts_it_again() -> None:
+def test_second_interrupt_restarts_the_recovery() -> None:
     machine = running()
     machine.step(Interrupted(generation=SECOND))
     machine.step(SafePointReached())
@@ -137,7 +137,7 @@ def test_a_second_interrupt_during_recovery_starts_it_again() -> None:
     assert vote_of(machine).step == 0
 
 
-def test_a_fenced_worker_leaves_and_stays_away() -> None:
+def test_fenced_worker_leaves_permanently() -> None:
     machine = running(worker=1)
     [leave] = machine.step(Interrupted(generation=SECOND))
     assert isinstance(leave, Leave)
@@ -145,7 +145,7 @@ def test_a_fenced_worker_leaves_and_stays_away() -> None:
     assert machine.phase is WorkerPhase.LEFT
 
 
-def test_a_worker_that_plays_leaves_when_the_world_starts_afresh() -> None:
+def test_running_worker_leaves_on_a_fresh_generation() -> None:
     machine = running()
     [leave] = machine.step(Interrupted(generation=Generation(number=1, ranks=(0, 2), fresh=True)))
     assert isinstance(leave, Leave)
@@ -157,7 +157,7 @@ def test_a_spare_ignores_generations_that_do_not_need_it() -> None:
     assert machine.phase is WorkerPhase.PARKED
 
 
-def test_redo_when_nobody_passed_the_gate_and_the_survivor_serves_the_spare() -> None:
+def test_survivor_retries_the_step_and_serves_the_spare() -> None:
     machine = running(steps=2)
     machine.step(Interrupted(generation=SECOND))
     machine.step(SafePointReached())
@@ -168,7 +168,7 @@ def test_redo_when_nobody_passed_the_gate_and_the_survivor_serves_the_spare() ->
     assert (machine.phase, machine.step_count) == (WorkerPhase.RUN, 2)
 
 
-def test_roll_forward_applies_the_own_gradients_and_serves_only_afterwards() -> None:
+def test_roll_forward_applies_gradients_before_serving() -> None:
     ahead, behind = running(0, steps=2), running(1, steps=1)
     behind.step(GradientsCompleted())
     generation = Generation(number=1, ranks=(0, 1, 2))
@@ -185,7 +185,7 @@ def test_roll_forward_applies_the_own_gradients_and_serves_only_afterwards() -> 
     assert behind.lineage == ahead.lineage and behind.phase is WorkerPhase.RUN
 
 
-def test_a_copy_counts_from_its_last_byte_and_the_old_state_until_the_first() -> None:
+def test_received_state_is_valid_only_after_the_copy_completes() -> None:
     spare, survivor = WorkerMachine(2), running(steps=2)
     spare.shard = "a"
     for machine in (spare, survivor):
@@ -200,7 +200,7 @@ def test_a_copy_counts_from_its_last_byte_and_the_old_state_until_the_first() ->
     assert spare.has_state and spare.lineage == survivor.lineage and spare.held_shard == "a"
 
 
-def test_a_copy_that_broke_leaves_no_state() -> None:
+def test_failed_copy_leaves_no_state() -> None:
     spare, survivor = WorkerMachine(2), running(steps=2)
     spare.shard = "a"
     for machine in (spare, survivor):
@@ -215,7 +215,7 @@ def test_a_copy_that_broke_leaves_no_state() -> None:
     assert vote_of(spare).step is None
 
 
-def test_a_planned_switch_goes_through_the_gate_and_keeps_the_source_as_a_donor() -> None:
+def test_planned_switch_uses_the_barrier_and_keeps_the_source_as_a_donor() -> None:
     plan = Generation(number=1, ranks=(2, 1), donors={0: 0}, planned=True)
     source, peer, target = running(0), running(1), WorkerMachine(2)
     target.shard = "a"
@@ -236,7 +236,7 @@ def test_a_planned_switch_goes_through_the_gate_and_keeps_the_source_as_a_donor(
     assert isinstance(serve, ServeState) and source.phase is WorkerPhase.DONOR
 
 
-def test_a_plan_that_is_due_in_another_step_waits_and_one_that_cannot_be_met_does_not() -> None:
+def test_plan_is_signaled_only_in_its_due_step_or_when_forced() -> None:
     plan = Generation(number=1, ranks=(2, 1), donors={0: 0}, planned=True)
     machine = running(0, steps=2)
     machine.step(PlanAnnounced(generation=plan))
@@ -248,7 +248,7 @@ def test_a_plan_that_is_due_in_another_step_waits_and_one_that_cannot_be_met_doe
     assert machine.step(GradientsCompleted()) == [EnterGate(pending=1)]
 
 
-def test_a_target_that_adopted_the_state_of_the_switch_copies_nothing() -> None:
+def test_target_with_current_adopted_state_copies_nothing() -> None:
     plan = Generation(number=1, ranks=(2, 1), donors={0: 0}, planned=True)
     source, peer, target = running(0), running(1), WorkerMachine(2)
     target.shard = "a"
@@ -268,7 +268,7 @@ def test_a_target_that_adopted_the_state_of_the_switch_copies_nothing() -> None:
     assert source.step(counted) == [] and source.phase is WorkerPhase.DONOR
 
 
-def test_adopted_state_that_is_written_over_does_not_count() -> None:
+def test_overwritten_adopted_state_is_invalid() -> None:
     target = WorkerMachine(2)
     target.shard = "a"
     target.step(StateAdopted(step=3, lineage=Lineage("x", 3)))
@@ -277,7 +277,7 @@ def test_adopted_state_that_is_written_over_does_not_count() -> None:
     assert vote_of(target).step is None
 
 
-def test_a_rank_that_learns_of_a_plan_only_from_the_gate_waits_for_its_map() -> None:
+def test_plan_signaled_before_it_is_received_makes_the_worker_wait() -> None:
     plan = Generation(number=1, ranks=(2, 1), donors={0: 0}, planned=True)
     machine = running(1)
     machine.step(GradientsCompleted())
@@ -287,7 +287,7 @@ def test_a_rank_that_learns_of_a_plan_only_from_the_gate_waits_for_its_map() -> 
     assert Connect(generation=plan) in machine.step(Interrupted(generation=plan))
 
 
-def test_an_event_that_cannot_happen_tells_the_story() -> None:
+def test_impossible_event_raises_with_the_event_history() -> None:
     machine = running()
     with pytest.raises(InvariantError, match=r"worker 0 in phase run.*\n.*Interrupted"):
         machine.step(GatePassed())

@@ -1,4 +1,4 @@
-"""Promises of the verdict, each on votes small enough to read."""
+"""Recovery plans computed from small sets of votes."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def vote(
     )
 
 
-def test_nobody_passed_the_gate_so_everybody_starts_the_step_again() -> None:
+def test_step_is_retried_if_no_rank_passed_the_barrier() -> None:
     result = verdict([vote(0, (0, 0), attempt=Attempt(0, 2)), vote(1, (0, 0)), vote(9, None, rank=2)])
     assert result.target == 2
     assert result.courses == {0: Course.KEEP, 1: Course.KEEP, 9: Course.RECEIVE}
     assert "rank 2 receives state" in result.reason
 
 
-def test_somebody_passed_the_gate_so_the_others_roll_forward() -> None:
+def test_ranks_roll_forward_if_one_passed_the_barrier() -> None:
     result = verdict([vote(0, (0, 0, 0)), vote(1, (0, 0), attempt=Attempt(0, 2)), vote(9, None, rank=2)])
     assert result.target == 3
     assert result.courses == {0: Course.KEEP, 1: Course.ROLL, 9: Course.RECEIVE}
@@ -75,7 +75,7 @@ def test_state_of_another_shard_does_not_count() -> None:
     assert set(result.courses.values()) == {Course.ROLLBACK}
 
 
-def test_no_live_copy_of_a_shard_rolls_back_to_the_newest_checkpoint_that_a_vote_names() -> None:
+def test_lost_shard_rolls_back_to_the_newest_checkpoint() -> None:
     old, new = Checkpoint(step=2, lineage="x"), Checkpoint(step=4, lineage="y")
     result = verdict(
         [vote(0, (0,), shard="a", checkpoint=old), vote(9, None, rank=1, shard="b", checkpoint=new)]
@@ -84,9 +84,9 @@ def test_no_live_copy_of_a_shard_rolls_back_to_the_newest_checkpoint_that_a_vote
     assert "rank 1" in result.reason and "checkpoint of step 4" in result.reason
 
 
-def test_without_any_checkpoint_the_rollback_says_that_the_script_starts_again() -> None:
+def test_rollback_without_a_checkpoint_restarts_the_script() -> None:
     result = verdict([vote(9, None, shard="a")])
-    assert result.checkpoint is None and "script's start" in result.reason
+    assert result.checkpoint is None and "the start of the script" in result.reason
 
 
 def test_the_order_of_the_votes_does_not_matter() -> None:
@@ -108,7 +108,7 @@ def test_only_same_shard_members_at_the_target_serve() -> None:
     assert targets_for(votes, courses, 1) == ()
 
 
-def test_no_vote_and_two_votes_of_one_worker_are_refused() -> None:
+def test_empty_or_duplicate_votes_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one"):
         verdict([])
     with pytest.raises(ValueError, match="voted twice"):
