@@ -12,43 +12,445 @@ from typing import Any
 
 from keepstep.core.types import StatePart
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillAdded:
-    """A command was queued to run in `directory`. A higher `priority` starts first and is evicted last."""
-
-    command: tuple[str, ...]
-    directory: str
-    priority: int = 0
-    by: str = ""
+# ---- agents and nodes ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillRemoved:
-    """A user removed a queued or running backfill job."""
-
-    fill: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillEnded:
-    """All processes of one run of a backfill job have exited.
+class AgentJoined:
+    """A node's agent connected or reconnected. It reports idle workers again with `WorkerIdle`.
 
     Attributes:
-        status: Exit status as in `subprocess`, or None if unknown.
-        detail: Why it could not be started.
-        waited_s: Time from the stop request until the last process exited; 0 if it exited on its own.
+        workers: Its live workers.
+        exited: Worker -> exit status, as far as the agent remembers.
+        finished: Workers that passed the final commit barrier, according to their shared-memory segments.
+        labels: Node labels, used for placement.
+        peer: The address at which other nodes reach this agent. The controller only passes it on.
+        fills: Backfill job -> run, for each run whose exit the agent has reported or will report.
+        pids: Worker -> process ID, for display.
     """
 
-    fill: int
-    run: int
-    status: int | None
+    node: str
+    slots: int
+    workers: tuple[int, ...] = ()
+    exited: Mapping[int, int] = field(default_factory=dict)
+    finished: tuple[int, ...] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
+    peer: str = ""
+    fills: Mapping[int, int] = field(default_factory=dict)
+    pids: Mapping[int, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentDisconnected:
+    """An agent's connection closed. Its workers may still be running, and it may rejoin."""
+
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentLost:
+    """A node's agent is permanently gone, along with all of its workers."""
+
+    node: str
+    reason: str
+    first_evidence_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatLate:
+    """A connected agent's heartbeat is about to time out, so other nodes should start probing it."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatMissed:
+    """A connected agent has sent nothing for `silent_s` seconds, longer than its heartbeat timeout."""
+
+    node: str
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatResumed:
+    """An agent that had missed its heartbeats sent a message on the same connection."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReachabilityChanged:
+    """An agent's probes of another node stopped being answered, or are answered again."""
+
+    node: str
+    answered: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeAnswered:
+    """The result of node `by` probing the agent of `node` (reply to `Probe`).
+
+    `outcome` is "reached" (connection accepted), "refused" (no agent is listening) or "silent" (timed out).
+    """
+
+    node: str
+    by: str
+    outcome: str
+
+
+# ---- spares --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerIdle:
+    """A worker is waiting for a rank. `readiness` is "warm" (in init()) or "hot" (model built and warmed up).
+
+    `held_bytes` is the device or host memory that a hot spare uses, or 0 if unknown. `pid` is for display.
+    """
+
+    worker: int
+    readiness: str
+    held_bytes: int = 0
+    pid: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpareChecked:
+    """The result of a spare's self-test, run before it becomes idle and on `CheckSpare`.
+
+    `ok` is True if the device computed a known result correctly; otherwise `detail` says what failed.
+    `free_bytes` is the free device or host memory, or 0 if unknown.
+    """
+
+    worker: int
+    ok: bool
     detail: str = ""
-    waited_s: float = 0.0
+    free_bytes: int = 0
+    seconds: float = 0.0
 
 
-BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkMeasured:
+    """The bandwidth from `node` to `to` (reply to `MeasureLink`). On failure, `detail` says why."""
 
+    node: str
+    to: str
+    bytes_per_s: int = 0
+    latency_s: float = 0.0
+    detail: str = ""
+
+
+# ---- progress and backups ------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progressed:
+    """A worker's periodic progress report."""
+
+    worker: int
+    generation: int
+    step: int
+    published: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeProgressed:
+    """A node's periodic progress report.
+
+    `steps` maps each worker that advanced to its committed steps. `published` is the highest value on the
+    node.
+    """
+
+    node: str
+    generation: int
+    published: int
+    steps: Mapping[int, int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupMissed:
+    """A worker committed a step whose state record no backup node acknowledged. Sent once per outage."""
+
+    worker: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupRegained:
+    """A backup node is acknowledging a worker's state records again."""
+
+    worker: int
+
+
+# ---- worker failures -----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerExited:
+    """A worker's process exited.
+
+    Attributes:
+        status: As in `subprocess` (negative for a signal), or None if unknown, as for an adopted worker.
+        phase: The main thread's phase. Like `step`, it is read from the worker's shared-memory segment.
+        published: The highest value in any segment on that node.
+        gone: False if the process has stopped working but still holds its slot. A second event then frees the
+            slot.
+    """
+
+    worker: int
+    status: int | None
+    step: int = 0
+    phase: str = ""
+    published: int = 0
+    first_evidence_s: float | None = None
+    oom_killed: bool = False
+    gone: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSuspected:
+    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
+
+    worker: int
+    reason: str
+    published: int = 0
+    evidence: Mapping[str, Any] = field(default_factory=dict)
+    first_evidence_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureReported:
+    """A collective, connection or state transfer failed in `generation`. The agent sets `first_evidence_s`."""
+
+    worker: int
+    generation: int
+    reason: str
+    step: int = 0
+    published: int = 0
+    first_evidence_s: float | None = None
+
+
+# ---- recovery ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryPlanned:
+    """A member computed the recovery plan of `generation`.
+
+    `course` is the member's own `Course`. `recomputed` is the number of steps that it will compute again;
+    None means one if it keeps its state and zero otherwise.
+    """
+
+    worker: int
+    generation: int
+    target: int | None
+    course: str
+    reason: str
+    connect_s: float
+    vote_s: float
+    bit_exact: bool = True
+    recomputed: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeRecoveryPlanned:
+    """`RecoveryPlanned` events from one node that differ only in their timings (worker -> seconds)."""
+
+    node: str
+    generation: int
+    target: int | None
+    course: str
+    reason: str
+    connected_s: Mapping[int, float]
+    voted_s: Mapping[int, float]
+    bit_exact: bool = True
+    recomputed: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateReceived:
+    """A replacement received and verified its state from the workers in `sources`.
+
+    `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
+    a replica.
+    """
+
+    worker: int
+    generation: int
+    transfer_s: float
+    bytes: int
+    sources: tuple[int, ...]
+    bit_exact: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resumed:
+    """A member committed its first new step in `generation`."""
+
+    worker: int
+    generation: int
+    step: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeResumed:
+    """`Resumed` events from one node. `steps` maps each worker to its committed steps."""
+
+    node: str
+    generation: int
+    steps: Mapping[int, int]
+
+
+# ---- replicas and self-checks --------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateDescribed:
+    """The composition of a rank's state. Each worker sends it once, after two updates.
+
+    Ranks with the same `shard` can restore each other. `place` describes the shard for display.
+    """
+
+    worker: int
+    rank: int
+    step: int
+    shard: str
+    place: str
+    parts: tuple[StatePart, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FingerprintTaken:
+    """A digest of a rank's replicated state after `step` commits, on which its replicas must agree.
+
+    `parts` holds one digest per `StatePart`.
+    """
+
+    worker: int
+    rank: int
+    step: int
+    shard: str
+    digest: str
+    parts: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SelfCheckFailed:
+    """A worker found that its rank could not be recovered exactly. `check` names the check, such as "record"."""
+
+    worker: int
+    check: str
+    reason: str
+    step: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SelfCheckPassed:
+    """A worker's previously failed check passes again."""
+
+    worker: int
+    check: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaChecked:
+    """Checksums of part of a rank's state after `step` updates, encoded by `replicas.comparison.encode`."""
+
+    worker: int
+    step: int
+    lineage: str
+    table: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourcesDiverged:
+    """A replacement found that its sources differ in `names`.
+
+    `outvoted` lists the workers that differ from the majority. It is empty if there is no majority.
+    """
+
+    worker: int
+    step: int
+    names: tuple[str, ...]
+    sources: tuple[int, ...]
+    outvoted: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryInexact:
+    """A worker cannot establish that the recovery into `generation` was bit-exact."""
+
+    worker: int
+    generation: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeepPerRank:
+    """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
+
+    worker: int
+    names: tuple[str, ...]
+
+
+ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
+REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
+
+# ---- the end of a script -------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptFailed:
+    """User code raised an exception in an otherwise healthy step.
+
+    `hardware` is True if the exception is classified as a machine fault (CUDA, NCCL, I/O).
+    """
+
+    worker: int
+    summary: str
+    traceback: str
+    hardware: bool = False
+    step: int = 0
+    published: int = 0
+    internal: bool = False  # raised by Keepstep's own code, not the script's
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UsageRejected:
+    """The library rejected the script's use of it. `message` is the one-line usage error."""
+
+    worker: int
+    message: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptEnded:
+    """A member's script is exiting before the final commit barrier, through `sys.exit` or by reaching its
+    end.
+
+    The exit status follows in `WorkerExited`. `refusal` is the usage error to report if that status is 0.
+    """
+
+    worker: int
+    refusal: str = ""
+    step: int = 0
+    published: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerFinished:
+    """A worker passed the final commit barrier and its script ended, so every rank has completed all steps.
+
+    `generation` is the one in which it and all other members passed the barrier, or None if unknown.
+    """
+
+    worker: int
+    step: int
+    generation: int | None = None
+
+
+# ---- health --------------------------------------------------------------------------------------
 
 SEVERITIES = ("info", "warn", "critical")
 # The fields of `SignalSeen` by type, for parsing JSON.
@@ -120,6 +522,9 @@ class HealthSeen:
     timed: tuple[ComputeTimed, ...] = ()
 
 
+# ---- migration -----------------------------------------------------------------------------------
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationRequested:
     """A live migration of `rank` was requested, to node `to` or, if that is empty, to the best spare."""
@@ -187,64 +592,46 @@ MigrationEvent = (
     | MigrationTargetReady
 )
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaChecked:
-    """Checksums of part of a rank's state after `step` updates, encoded by `replicas.comparison.encode`."""
-
-    worker: int
-    step: int
-    lineage: str
-    table: bytes
+# ---- backfill jobs -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SourcesDiverged:
-    """A replacement found that its sources differ in `names`.
+class BackfillAdded:
+    """A command was queued to run in `directory`. A higher `priority` starts first and is evicted last."""
 
-    `outvoted` lists the workers that differ from the majority. It is empty if there is no majority.
+    command: tuple[str, ...]
+    directory: str
+    priority: int = 0
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackfillRemoved:
+    """A user removed a queued or running backfill job."""
+
+    fill: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackfillEnded:
+    """All processes of one run of a backfill job have exited.
+
+    Attributes:
+        status: Exit status as in `subprocess`, or None if unknown.
+        detail: Why it could not be started.
+        waited_s: Time from the stop request until the last process exited; 0 if it exited on its own.
     """
 
-    worker: int
-    step: int
-    names: tuple[str, ...]
-    sources: tuple[int, ...]
-    outvoted: tuple[int, ...]
+    fill: int
+    run: int
+    status: int | None
+    detail: str = ""
+    waited_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryInexact:
-    """A worker cannot establish that the recovery into `generation` was bit-exact."""
+BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
 
-    worker: int
-    generation: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeepPerRank:
-    """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
-
-    worker: int
-    names: tuple[str, ...]
-
-
-ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
-REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptEnded:
-    """A member's script is exiting before the final commit barrier, through `sys.exit` or by reaching its
-    end.
-
-    The exit status follows in `WorkerExited`. `refusal` is the usage error to report if that status is 0.
-    """
-
-    worker: int
-    refusal: str = ""
-    step: int = 0
-    published: int = 0
+# ---- preemption ----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,364 +664,7 @@ class MachineReturned:
 
 PreemptionEvent = PreemptibleFound | MachinePreempted | MachineReturned
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatLate:
-    """A connected agent's heartbeat is about to time out, so other nodes should start probing it."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatMissed:
-    """A connected agent has sent nothing for `silent_s` seconds, longer than its heartbeat timeout."""
-
-    node: str
-    silent_s: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatResumed:
-    """An agent that had missed its heartbeats sent a message on the same connection."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentJoined:
-    """A node's agent connected or reconnected. It reports idle workers again with `WorkerIdle`.
-
-    Attributes:
-        workers: Its live workers.
-        exited: Worker -> exit status, as far as the agent remembers.
-        finished: Workers that passed the final commit barrier, according to their shared-memory segments.
-        labels: Node labels, used for placement.
-        peer: The address at which other nodes reach this agent. The controller only passes it on.
-        fills: Backfill job -> run, for each run whose exit the agent has reported or will report.
-        pids: Worker -> process ID, for display.
-    """
-
-    node: str
-    slots: int
-    workers: tuple[int, ...] = ()
-    exited: Mapping[int, int] = field(default_factory=dict)
-    finished: tuple[int, ...] = ()
-    labels: Mapping[str, str] = field(default_factory=dict)
-    peer: str = ""
-    fills: Mapping[int, int] = field(default_factory=dict)
-    pids: Mapping[int, int] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentLost:
-    """A node's agent is permanently gone, along with all of its workers."""
-
-    node: str
-    reason: str
-    first_evidence_s: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentDisconnected:
-    """An agent's connection closed. Its workers may still be running, and it may rejoin."""
-
-    node: str
-    reason: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReachabilityChanged:
-    """An agent's probes of another node stopped being answered, or are answered again."""
-
-    node: str
-    answered: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeAnswered:
-    """The result of node `by` probing the agent of `node` (reply to `Probe`).
-
-    `outcome` is "reached" (connection accepted), "refused" (no agent is listening) or "silent" (timed out).
-    """
-
-    node: str
-    by: str
-    outcome: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerIdle:
-    """A worker is waiting for a rank. `readiness` is "warm" (in init()) or "hot" (model built and warmed up).
-
-    `held_bytes` is the device or host memory that a hot spare uses, or 0 if unknown. `pid` is for display.
-    """
-
-    worker: int
-    readiness: str
-    held_bytes: int = 0
-    pid: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SpareChecked:
-    """The result of a spare's self-test, run before it becomes idle and on `CheckSpare`.
-
-    `ok` is True if the device computed a known result correctly; otherwise `detail` says what failed.
-    `free_bytes` is the free device or host memory, or 0 if unknown.
-    """
-
-    worker: int
-    ok: bool
-    detail: str = ""
-    free_bytes: int = 0
-    seconds: float = 0.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkMeasured:
-    """The bandwidth from `node` to `to` (reply to `MeasureLink`). On failure, `detail` says why."""
-
-    node: str
-    to: str
-    bytes_per_s: int = 0
-    latency_s: float = 0.0
-    detail: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerExited:
-    """A worker's process exited.
-
-    Attributes:
-        status: As in `subprocess` (negative for a signal), or None if unknown, as for an adopted worker.
-        phase: The main thread's phase. Like `step`, it is read from the worker's shared-memory segment.
-        published: The highest value in any segment on that node.
-        gone: False if the process has stopped working but still holds its slot. A second event then frees the
-            slot.
-    """
-
-    worker: int
-    status: int | None
-    step: int = 0
-    phase: str = ""
-    published: int = 0
-    first_evidence_s: float | None = None
-    oom_killed: bool = False
-    gone: bool = True
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerSuspected:
-    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
-
-    worker: int
-    reason: str
-    published: int = 0
-    evidence: Mapping[str, Any] = field(default_factory=dict)
-    first_evidence_s: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FailureReported:
-    """A collective, connection or state transfer failed in `generation`. The agent sets `first_evidence_s`."""
-
-    worker: int
-    generation: int
-    reason: str
-    step: int = 0
-    published: int = 0
-    first_evidence_s: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Progressed:
-    """A worker's periodic progress report."""
-
-    worker: int
-    generation: int
-    step: int
-    published: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupMissed:
-    """A worker committed a step whose state record no backup node acknowledged. Sent once per outage."""
-
-    worker: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupRegained:
-    """A backup node is acknowledging a worker's state records again."""
-
-    worker: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeProgressed:
-    """A node's periodic progress report.
-
-    `steps` maps each worker that advanced to its committed steps. `published` is the highest value on the
-    node.
-    """
-
-    node: str
-    generation: int
-    published: int
-    steps: Mapping[int, int]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryPlanned:
-    """A member computed the recovery plan of `generation`.
-
-    `course` is the member's own `Course`. `recomputed` is the number of steps that it will compute again;
-    None means one if it keeps its state and zero otherwise.
-    """
-
-    worker: int
-    generation: int
-    target: int | None
-    course: str
-    reason: str
-    connect_s: float
-    vote_s: float
-    bit_exact: bool = True
-    recomputed: int | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StateReceived:
-    """A replacement received and verified its state from the workers in `sources`.
-
-    `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
-    a replica.
-    """
-
-    worker: int
-    generation: int
-    transfer_s: float
-    bytes: int
-    sources: tuple[int, ...]
-    bit_exact: bool = True
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Resumed:
-    """A member committed its first new step in `generation`."""
-
-    worker: int
-    generation: int
-    step: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeRecoveryPlanned:
-    """`RecoveryPlanned` events from one node that differ only in their timings (worker -> seconds)."""
-
-    node: str
-    generation: int
-    target: int | None
-    course: str
-    reason: str
-    connected_s: Mapping[int, float]
-    voted_s: Mapping[int, float]
-    bit_exact: bool = True
-    recomputed: int | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeResumed:
-    """`Resumed` events from one node. `steps` maps each worker to its committed steps."""
-
-    node: str
-    generation: int
-    steps: Mapping[int, int]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FingerprintTaken:
-    """A digest of a rank's replicated state after `step` commits, on which its replicas must agree.
-
-    `parts` holds one digest per `StatePart`.
-    """
-
-    worker: int
-    rank: int
-    step: int
-    shard: str
-    digest: str
-    parts: Mapping[str, str] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StateDescribed:
-    """The composition of a rank's state. Each worker sends it once, after two updates.
-
-    Ranks with the same `shard` can restore each other. `place` describes the shard for display.
-    """
-
-    worker: int
-    rank: int
-    step: int
-    shard: str
-    place: str
-    parts: tuple[StatePart, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SelfCheckFailed:
-    """A worker found that its rank could not be recovered exactly. `check` names the check, such as "record"."""
-
-    worker: int
-    check: str
-    reason: str
-    step: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SelfCheckPassed:
-    """A worker's previously failed check passes again."""
-
-    worker: int
-    check: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptFailed:
-    """User code raised an exception in an otherwise healthy step.
-
-    `hardware` is True if the exception is classified as a machine fault (CUDA, NCCL, I/O).
-    """
-
-    worker: int
-    summary: str
-    traceback: str
-    hardware: bool = False
-    step: int = 0
-    published: int = 0
-    internal: bool = False  # raised by Keepstep's own code, not the script's
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UsageRejected:
-    """The library rejected the script's use of it. `message` is the one-line usage error."""
-
-    worker: int
-    message: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerFinished:
-    """A worker passed the final commit barrier and its script ended, so every rank has completed all steps.
-
-    `generation` is the one in which it and all other members passed the barrier, or None if unknown.
-    """
-
-    worker: int
-    step: int
-    generation: int | None = None
+# ---- the controller ------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -661,6 +691,8 @@ class StopRequested:
 class Ticked:
     """A timer fired, so deadlines should be checked."""
 
+
+# ---- all events ----------------------------------------------------------------------------------
 
 Event = (
     AgentJoined

@@ -261,12 +261,6 @@ def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
     )
 
 
-def waited_for(collectives: Mapping[int, int]) -> frozenset[int]:
-    """Return the workers of one generation that have entered fewer collectives than some other worker."""
-    most = max(collectives.values(), default=0)
-    return frozenset(worker for worker, count in collectives.items() if count < most)
-
-
 def _evidence(sample: Sample, lasted_s: float) -> dict[str, Any]:
     return {
         "state": sample.state,

@@ -7,27 +7,56 @@ changed, and changes are batched, because thousands of agents may rejoin a new c
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
+from keepstep.core.replicas.comparison import ComparisonState
+from keepstep.core.replicas.table import ReplicaBook
 from keepstep.core.scheduling import placement
-
-if TYPE_CHECKING:
-    from keepstep.core.state.job_state import JobState
+from keepstep.core.state.generations import changed_ranks, generation_to_body
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Standing
+from keepstep.core.types import Generation
 
 INTERVAL_S = 0.1
 
 
-@dataclass(slots=True, kw_only=True)
-class Telling:
-    """What agents were last sent (`known`), and when to send them changes (`due_s`)."""
+def start_generation(state: JobState, generation: Generation, reason: str, now_s: float) -> None:
+    """Persist a new generation, then announce it."""
+    before = state.newest
+    state.moves.pending = state.moves.pending and generation.planned
+    state.generations.append(generation)
+    body = {**generation_to_body(generation), "reason": reason, "published": state.published}
+    state.persist("generation", body)
+    state.published_before = None
+    nobody = (None,) * len(generation.ranks)
+    old = nobody if generation.fresh or before is None else before.ranks
+    replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
+    state.ever.update(replacements.values())
+    for number in replacements.values():
+        state.members.workers[number].standing = Standing.PLAYING
+    if generation.fresh:
+        state.restarting, state.published, state.setup_over = False, 0, False
+        state.replicas = ReplicaBook(state.config.world_size)
+        state.forget_shards()
+        state.twins_differ = ""
+        state.comparisons = ComparisonState()
+    state.resumed, state.complaint, state.waiting = set(), None, None
+    state.gather_until_s = state.park_until_s = None
+    if state.incident is not None:
+        state.incident.decide(generation, replacements, now_s)
+        state.persist("incident_phase", state.incident.body())
+    state.say(f"generation {generation.number}: {reason}")
+    announce(state, reason)
+    for line in placement.crowded(state, [*replacements] if not generation.fresh else ()):
+        state.say(f"{line}: losing that node would lose every copy", "warning")
+        state.persist("note", {"about": "placement", "text": line, "generation": generation.number})
+    for worker in state.spares():
+        state.stand_by(worker)
 
-    known: Announce | None = None
-    next_s: float = 0.0  # earliest next broadcast, except for a new generation
-    due_s: float | None = None
-    protected: bool | None = None  # the last `SetProtected`; None before the first
-    replicated: bool | None = None  # whether every shard has a replica; None while unknown
+
+def announce(state: JobState, reason: str) -> None:
+    """Send the newest generation to every agent."""
+    state.telling.known, state.telling.due_s = news(state, reason), None
+    state.actions.append(state.telling.known)
 
 
 def news(state: JobState, reason: str) -> Announce:
@@ -55,7 +84,7 @@ def tell_joined(state: JobState, node: str, now_s: float) -> None:
         state.actions.append(AnnounceTo(node=node, announce=telling.known))
     elif now_s >= telling.next_s:
         telling.next_s = now_s + INTERVAL_S
-        state.announce(found.reason)
+        announce(state, found.reason)
     else:
         state.actions.append(AnnounceTo(node=node, announce=found))
         telling.due_s = telling.next_s
@@ -77,7 +106,7 @@ def tell_changes(state: JobState, now_s: float) -> None:
         found = news(state, "the set of nodes or backup nodes changed")
         if not _same(telling.known, found):
             telling.next_s = now_s + INTERVAL_S
-            state.announce(found.reason)
+            announce(state, found.reason)
 
 
 def _worth_telling(state: JobState) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.first_start import (
     assign_ranks,
     before_init,
@@ -12,6 +13,7 @@ from keepstep.core.job.first_start import (
     supervise,
 )
 from keepstep.core.policy.fallback import use_barred_slots
+from keepstep.core.recovery.restart_budget import renew_budget
 from keepstep.core.recovery.waiting import wait_for
 from keepstep.core.scheduling.backfill import reclaim_all, say_leaving
 from keepstep.core.scheduling.placement import store_node
@@ -19,7 +21,6 @@ from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.restarts import renew_budget
 
 SLOTS_NAMED = 3
 
@@ -78,7 +79,7 @@ def gather_world(state: JobState, now_s: float) -> None:
             numbers = [worker.number for worker in chosen]
             store = store_node(state, frozenset(numbers).__contains__)
             generation = fresh_generation(state.generations, numbers, store)
-            state.append(generation, f"{size} workers are ready: all ranks start at step 0", now_s)
+            start_generation(state, generation, f"{size} workers are ready: all ranks start at step 0", now_s)
             for worker in state.members.useful():
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")

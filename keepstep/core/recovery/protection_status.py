@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from keepstep.core.actions import SetProtected
+from keepstep.core.recovery.restart_budget import may_start_worker
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.restarts import may_start_worker
 
 
 def publish_protection(state: JobState) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.detection.node_failure import explains_complaint, watch_marks
-from keepstep.core.job.broadcast import tell_changes
+from keepstep.core.job.broadcast import start_generation, tell_changes
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.shutdown import everybody_left, pursue_end, pursue_finish
 from keepstep.core.job.startup import gather_world, restart_world
@@ -24,6 +24,7 @@ from keepstep.core.recovery.protection import (
     unprotected,
 )
 from keepstep.core.recovery.protection_status import publish_protection
+from keepstep.core.recovery.restart_budget import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.recovery.waiting import wait_for, waiting_marks
 from keepstep.core.scheduling.backfill import pursue_fill, reclaim, reclaim_slot, say_leaving
 from keepstep.core.scheduling.migration import move_marks, pursue_moves
@@ -32,7 +33,6 @@ from keepstep.core.scheduling.preemption import borrow, borrow_marks
 from keepstep.core.scheduling.spare_checks import check_marks, pursue_checks
 from keepstep.core.state.generations import changed_ranks, succeeding_generation, vacant_ranks
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.restarts import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.types import Generation
 
 NODES_NAMED = 3
@@ -152,7 +152,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         ),
     )
     generation = succeeding_generation(newest, gone, chosen, store, tuple(state.moves.retired))
-    state.append(generation, _explain(state, newest, generation), now_s)
+    start_generation(state, generation, _explain(state, newest, generation), now_s)
     for number in comrades:
         state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
 
@@ -259,7 +259,7 @@ def _answer_complaint(state: JobState, now_s: float) -> None:
     else:
         store = store_node(state, frozenset(newest.members).__contains__)
         generation = succeeding_generation(newest, (), (), store, tuple(state.moves.retired))
-        state.append(generation, f"{reason}; reconnecting the same workers", now_s)
+        start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
 
 
 def _who_is_away(state: JobState) -> str:

@@ -20,6 +20,7 @@ from keepstep.core.events import (
     MigrationTargetReady,
     UndrainRequested,
 )
+from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.backfill import reclaim, reclaim_slot, say_leaving
@@ -258,7 +259,7 @@ def move_marks(state: JobState) -> list[float | None]:
 def enter_now(state: JobState, why: str) -> None:
     """Force all members into the planned generation immediately, whichever step they are in."""
     state.moves.pending, state.moves.switch_until_s = False, None
-    state.announce(why)
+    announce(state, why)
 
 
 def forget_copies(state: JobState, node: str) -> None:
@@ -417,4 +418,4 @@ def _switch(state: JobState, ready: Sequence[Move], now_s: float) -> None:
     state.moves.pending = True
     state.moves.switch_timeout_s = _switch_timeout_s(state)
     state.moves.switch_until_s = now_s + state.moves.switch_timeout_s
-    state.append(generation, reason, now_s)
+    start_generation(state, generation, reason, now_s)

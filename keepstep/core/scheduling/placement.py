@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
 from keepstep.core.state.nodes import domain_of, natural, shared_levels
-
-if TYPE_CHECKING:
-    from keepstep.core.state.job_state import JobState
-    from keepstep.core.state.membership import Worker
 
 MOST_TWINS = 16  # with more replicas than this, assume that they span failure domains
 CANDIDATES = 32

@@ -7,86 +7,16 @@ a time. If none is available, the scheduler is asked again later.
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
 
 from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
+from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED
-
-if TYPE_CHECKING:
-    from keepstep.core.state.job_state import JobState
+from keepstep.core.state.preemptions import Borrowing, BorrowStage
 
 JOIN_LIMIT_S = 120.0  # time for the agent to join after a preemption is requested
 ASK_AGAIN_S = 30.0
-
-
-class BorrowStage(enum.StrEnum):
-    """The progress of one preemption."""
-
-    ASKED = "asked"
-    TAKING = "taking"  # its job is being requeued and an agent is starting
-    HERE = "here"
-    RETURNING = "returning"  # also used if it is unknown whether the machine was taken
-    OVER = "over"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Borrowing:
-    """One preempted machine. `lent_job` is the requeued job (empty if idle), and `agent_job` runs the agent."""
-
-    number: int
-    stage: BorrowStage
-    why: str = ""
-    machine: str = ""
-    lent_job: str = ""
-    agent_job: str = ""
-    detail: str = ""
-    since_s: float = UNDATED
-
-    @property
-    def node(self) -> str:
-        """The agent's name in the job."""
-        return f"borrowed-{self.number}"
-
-    def body(self) -> dict[str, Any]:
-        return {
-            "number": self.number,
-            "stage": self.stage.value,
-            "why": self.why,
-            "machine": self.machine,
-            "lent_job": self.lent_job,
-            "agent_job": self.agent_job,
-            "detail": self.detail,
-        }
-
-
-@dataclass(slots=True)
-class BorrowBook:
-    """All preemptions, by number."""
-
-    all: dict[int, Borrowing] = field(default_factory=dict)
-    ask_at_s: float = UNDATED
-
-    def recall(self, body: Mapping[str, Any]) -> None:
-        """Restore a preemption from its ledger entry."""
-        number = int(body["number"])
-        self.all[number] = Borrowing(
-            number=number,
-            stage=BorrowStage(body["stage"]),
-            why=str(body["why"]),
-            machine=str(body["machine"]),
-            lent_job=str(body["lent_job"]),
-            agent_job=str(body["agent_job"]),
-            detail=str(body["detail"]),
-        )
-
-    def coming(self) -> Borrowing | None:
-        """Return the preemption in progress, if any."""
-        on_its_way = (BorrowStage.ASKED, BorrowStage.TAKING)
-        return next((one for one in self.all.values() if one.stage in on_its_way), None)
 
 
 def borrow(state: JobState, why: str, now_s: float) -> str:

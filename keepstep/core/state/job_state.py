@@ -11,21 +11,28 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from keepstep.core.actions import Action, EndJob, KillWorker, Log, Persist, Release, StandBy, StartWorker
-from keepstep.core.job.broadcast import Telling, news
+from keepstep.core.actions import (
+    Action,
+    Announce,
+    EndJob,
+    KillWorker,
+    Log,
+    Persist,
+    Release,
+    StandBy,
+    StartWorker,
+)
 from keepstep.core.policy.engine import PolicyBook
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintBook
 from keepstep.core.replicas.table import ReplicaBook
-from keepstep.core.scheduling import placement
-from keepstep.core.scheduling.preemption import BorrowBook
 from keepstep.core.state.backfill import FillBook
-from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.membership import Membership, Standing, Worker
 from keepstep.core.state.migrations import Moves
 from keepstep.core.state.nodes import Link, NodeFacts, Reach
+from keepstep.core.state.preemptions import BorrowBook
 from keepstep.core.state.rank_index import NodePlayers
 from keepstep.core.state.restarts import Restarts
 from keepstep.core.state.spares import LinkBook, SpareMark
@@ -69,6 +76,17 @@ class Ending:
     until_s: float
     awaits: int | None = None
     by: str = ""
+
+
+@dataclass(slots=True, kw_only=True)
+class Telling:
+    """What agents were last sent (`known`), and when to send them changes (`due_s`)."""
+
+    known: Announce | None = None
+    next_s: float = 0.0  # earliest next broadcast, except for a new generation
+    due_s: float | None = None
+    protected: bool | None = None  # the last `SetProtected`; None before the first
+    replicated: bool | None = None  # whether every shard has a replica; None while unknown
 
 
 @dataclass(slots=True, kw_only=True)
@@ -175,6 +193,11 @@ class JobState:
     def forget_places(self) -> None:
         """Clear the cached membership after a donor has retired. The generation still lists it."""
         self._map, self._gone = (None, {}), (None, [])
+
+    def forget_shards(self) -> None:
+        """Clear the known shards when all ranks restart."""
+        self.shards.clear()
+        self._twins = (-1, {})  # this cache is keyed by the number of shards, which may be the same again
 
     def gone(self) -> list[int]:
         """Return the members of the newest generation that have exited or are being killed."""
@@ -323,45 +346,6 @@ class JobState:
         others = max(1, self.config.world_size - 1)
         rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))
-
-    def append(self, generation: Generation, reason: str, now_s: float) -> None:
-        """Persist a new generation, then announce it."""
-        before = self.newest
-        self.moves.pending = self.moves.pending and generation.planned
-        self.generations.append(generation)
-        body = {**generation_to_body(generation), "reason": reason, "published": self.published}
-        self.persist("generation", body)
-        self.published_before = None
-        nobody = (None,) * len(generation.ranks)
-        old = nobody if generation.fresh or before is None else before.ranks
-        replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
-        self.ever.update(replacements.values())
-        for number in replacements.values():
-            self.members.workers[number].standing = Standing.PLAYING
-        if generation.fresh:
-            self.restarting, self.published, self.setup_over = False, 0, False
-            self.replicas = ReplicaBook(self.config.world_size)
-            self.shards.clear()
-            self._twins = (-1, {})  # counted by size: another world may have as many
-            self.twins_differ = ""
-            self.comparisons = ComparisonState()
-        self.resumed, self.complaint, self.waiting = set(), None, None
-        self.gather_until_s = self.park_until_s = None
-        if self.incident is not None:
-            self.incident.decide(generation, replacements, now_s)
-            self.persist("incident_phase", self.incident.body())
-        self.say(f"generation {generation.number}: {reason}")
-        self.announce(reason)
-        for line in placement.crowded(self, [*replacements] if not generation.fresh else ()):
-            self.say(f"{line}: losing that node would lose every copy", "warning")
-            self.persist("note", {"about": "placement", "text": line, "generation": generation.number})
-        for worker in self.spares():
-            self.stand_by(worker)
-
-    def announce(self, reason: str) -> None:
-        """Send the newest generation to every agent."""
-        self.telling.known, self.telling.due_s = news(self, reason), None
-        self.actions.append(self.telling.known)
 
     def open_incident(
         self, cause: str, reason: str, now_s: float, first_evidence_s: float | None, victim: Victim | None

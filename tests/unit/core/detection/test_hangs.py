@@ -12,7 +12,6 @@ from keepstep.core.detection.hangs import (
     VitalsConfig,
     VitalsMachine,
     has_resumed,
-    waited_for,
 )
 
 LOOK_S = 0.1
@@ -135,12 +134,6 @@ def test_progress_refutes_a_suspicion() -> None:
     assert has_resumed(stopped, still()) and not has_resumed(stopped, still(state="T"))
     [corrupt] = watch(lambda t: still(lie="impossible step"), 1)
     assert not has_resumed(corrupt, still(step=1))
-
-
-def test_worker_with_fewer_collectives_is_waited_for() -> None:
-    assert waited_for({0: 8, 1: 7, 2: 8}) == {1}
-    assert waited_for({0: 8, 1: 8}) == frozenset()
-    assert waited_for({}) == frozenset()
 
 
 def test_floor_under_ten_seconds_is_rejected() -> None:

@@ -1,0 +1,44 @@
+"""The restart budget: it stops a crash loop, and is renewed by a period of healthy training.
+
+An explicit limit counts every worker started for lack of a spare. The default budget counts recoveries, so that
+the eight workers of a lost node count once, and is renewed sooner.
+"""
+
+from __future__ import annotations
+
+from keepstep.core.state.job_state import JobState
+
+# For the default budget. Few steps, because one step may take hours.
+DEFAULT_HEALTHY_S = 600.0
+DEFAULT_HEALTHY_STEPS = 3
+
+
+def renew_budget(state: JobState, now_s: float) -> None:
+    """Reset the count if the job has trained long enough since the last restart."""
+    restarts = state.restarts
+    if not state.config.default_restart_budget:
+        restarts.forget(state.published, now_s)
+    elif (
+        now_s >= restarts.last_s + DEFAULT_HEALTHY_S
+        and state.published >= restarts.last_step + DEFAULT_HEALTHY_STEPS
+    ):
+        # Spares that failed to start long ago must not prevent a new attempt either.
+        restarts.counted = state.start_failures = 0
+
+
+def may_start_worker(state: JobState) -> bool:
+    """Return whether the budget allows starting a worker for a vacant rank."""
+    return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)
+
+
+def count_worker_start(state: JobState, now_s: float) -> None:
+    """Charge the budget for a worker started for a vacant rank."""
+    if _recovery_is_counted(state):
+        state.restarts.total += 1
+    else:
+        state.restarts.note(state.published, now_s)
+        state.restarts.last_recovery = len(state.generations)
+
+
+def _recovery_is_counted(state: JobState) -> bool:
+    return state.config.default_restart_budget and state.restarts.last_recovery == len(state.generations)
