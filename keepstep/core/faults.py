@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-PLACES = (
+POSITIONS = (
     "random",
     "forward",
     "backward",
@@ -44,8 +44,10 @@ class Fault:
             raise ValueError(f"rank must be 0 or more, not {self.rank}")
         if self.step < 0:
             raise ValueError(f"step must be 0 or more, not {self.step}")
-        if self.at not in PLACES:
-            raise ValueError(f"at={self.at!r} is not a position in a step; use one of: {', '.join(PLACES)}")
+        if self.at not in POSITIONS:
+            raise ValueError(
+                f"at={self.at!r} is not a position in a step; use one of: {', '.join(POSITIONS)}"
+            )
         if self.kind not in KINDS:
             raise ValueError(f"kind={self.kind!r} is not a fault kind; use one of: {', '.join(KINDS)}")
         if self.kind == "miss" and self.at != "gate":

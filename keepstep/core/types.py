@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 TAIL_LENGTH = 16
-_TURNS_DIGITS = 24  # of a digest's 32 hex digits; the rest encode the step
+_HASH_DIGITS = 24  # of a digest's 32 hex digits; the rest encode the step
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,10 +41,10 @@ class Lineage:
             raise ValueError(f"attempt {attempt} does not follow a lineage at step {self.step}")
         generation, step, tail = attempt.generation, self.step + 1, self.tail
         if tail and tail[-1] == generation:
-            turns = self.digest[:_TURNS_DIGITS]
+            turns = self.digest[:_HASH_DIGITS]
         else:
             text = f"{self.digest}/{generation}".encode()
-            turns = hashlib.blake2b(text, digest_size=_TURNS_DIGITS // 2).hexdigest()
+            turns = hashlib.blake2b(text, digest_size=_HASH_DIGITS // 2).hexdigest()
         if len(tail) < TAIL_LENGTH or tail[0] != generation:  # else it would not change
             tail = (*tail, generation)[-TAIL_LENGTH:]
         return Lineage(f"{turns}{step:08x}", step, tail)

@@ -26,7 +26,7 @@ MOST_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _APPLICATION_XIDS = (13, 31, 43, 45)
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
-_MACHINE = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
+_HARDWARE_ERROR = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
 
 
 class Cause(enum.StrEnum):
@@ -107,7 +107,7 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Classified:
+class Classification:
     """The classification of one failure.
 
     Attributes:
@@ -133,35 +133,35 @@ class Classified:
     at_most: bool
 
 
-def classify(seen: Recorded) -> Classified:
+def classify(record: Recorded) -> Classification:
     """Return a failure's cause, outcome and cost, and whether it counts."""
-    recorded = _cause(seen)
-    cause, confidence, because = _corrected(seen) or recorded
-    outcome = _outcome(seen)
-    lost, again = int(seen.incident.get("steps_lost", 0)), int(seen.incident.get("steps_recomputed", 0))
+    recorded = _cause(record)
+    cause, confidence, because = _corrected(record) or recorded
+    outcome = _outcome(record)
+    lost, again = int(record.incident.get("steps_lost", 0)), int(record.incident.get("steps_recomputed", 0))
     at_most = outcome in (Outcome.LOST, Outcome.ROLLBACK, Outcome.OBSERVED)
     if outcome in (Outcome.LOST, Outcome.OBSERVED):
-        lost = max(lost, int(seen.end.get("steps", 0)))
-    stalled_s = float(seen.incident.get("total_s") or 0.0)
-    exact = bool(seen.incident.get("bit_exact", True))
-    denied = any(one.get("resolved") is False for one in seen.corrections)
-    return Classified(
+        lost = max(lost, int(record.end.get("steps", 0)))
+    stalled_s = float(record.incident.get("total_s") or 0.0)
+    exact = bool(record.incident.get("bit_exact", True))
+    denied = any(one.get("resolved") is False for one in record.corrections)
+    return Classification(
         cause=cause,
         confidence=confidence,
         because=because,
         outcome=outcome,
-        counted=_is_failure(seen, {recorded[0], cause}, outcome, denied=denied),
+        counted=_is_failure(record, {recorded[0], cause}, outcome, denied=denied),
         supported=not (cause is Cause.SOFTWARE and confidence == HIGH) and outcome is not Outcome.OBSERVED,
         resolved=outcome in KEPT and not lost and again <= MOST_RECOMPUTED and exact and not denied,
         steps_lost=lost,
         steps_recomputed=again,
         stalled_s=stalled_s,
-        wasted_gpu_s=seen.world_size * (stalled_s + (seen.uncounted_s or lost * seen.step_s)),
-        at_most=at_most and (lost > 0 or seen.uncounted_s > 0),
+        wasted_gpu_s=record.world_size * (stalled_s + (record.uncounted_s or lost * record.step_s)),
+        at_most=at_most and (lost > 0 or record.uncounted_s > 0),
     )
 
 
-def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
+def _is_failure(record: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
     """Return whether it counts as a failure. Requested stops and successful requested migrations do not.
 
     `causes` holds both the recorded and the corrected cause, so a correction cannot remove a failure.
@@ -169,30 +169,30 @@ def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied:
     """
     if outcome is Outcome.OPEN:
         return False
-    stopped = seen.end.get("by") == "stop"
-    if not seen.incident:
+    stopped = record.end.get("by") == "stop"
+    if not record.incident:
         return not stopped
     if stopped and outcome is Outcome.LOST:
-        return not _torn_down(seen)
-    planned = seen.incident.get("cause") == "migration" and not seen.victims
-    slow = seen.health.get("source") == "straggler"
+        return not _torn_down(record)
+    planned = record.incident.get("cause") == "migration" and not record.victims
+    slow = record.health.get("source") == "straggler"
     wanted = causes == {Cause.OPERATOR} or slow
     return not (planned and outcome is Outcome.MIGRATED and wanted and not denied)
 
 
-def _torn_down(seen: Recorded) -> bool:
+def _torn_down(record: Recorded) -> bool:
     """Return whether the incident was only a side effect of stopping the job, and did not begin long before."""
-    told = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in seen.victims)
-    return told and float(seen.incident.get("total_s") or 0.0) <= TORN_DOWN_S
+    matching = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in record.victims)
+    return matching and float(record.incident.get("total_s") or 0.0) <= TORN_DOWN_S
 
 
-def _outcome(seen: Recorded) -> Outcome:
-    if not seen.incident:
+def _outcome(record: Recorded) -> Outcome:
+    if not record.incident:
         return Outcome.LOST
-    if not seen.closed:
+    if not record.closed:
         return Outcome.OPEN
-    found = OUTCOMES.get(str(seen.incident.get("resolution")), Outcome.LOST)
-    if found is Outcome.AFTER_TRAINING and seen.end.get("exit_code", 0):
+    found = OUTCOMES.get(str(record.incident.get("resolution")), Outcome.LOST)
+    if found is Outcome.AFTER_TRAINING and record.end.get("exit_code", 0):
         return Outcome.LOST  # the script's code after the last step did not complete
     return found
 
@@ -200,7 +200,7 @@ def _outcome(seen: Recorded) -> Outcome:
 # ---- the cause ------------------------------------------------------------------------------------
 
 Finding = tuple[Cause, str, str]
-_OF_SOURCE = {
+_CAUSE_BY_SOURCE = {
     "infiniband": Cause.NETWORK,
     "slurm": Cause.SCHEDULER,
     "kubernetes": Cause.SCHEDULER,
@@ -208,44 +208,44 @@ _OF_SOURCE = {
 }
 
 
-def _corrected(seen: Recorded) -> Finding | None:
+def _corrected(record: Recorded) -> Finding | None:
     """Return the latest corrected cause. Its confidence is MEDIUM, so it cannot exclude a failure."""
-    told = [one for one in seen.corrections if one.get("cause") in list(Cause)]
-    if not told:
+    matching = [one for one in record.corrections if one.get("cause") in list(Cause)]
+    if not matching:
         return None
     return (
-        Cause(str(told[-1]["cause"])),
+        Cause(str(matching[-1]["cause"])),
         MEDIUM,
-        f"corrected by {told[-1].get('by')}: {told[-1].get('reason')}",
+        f"corrected by {matching[-1].get('by')}: {matching[-1].get('reason')}",
     )
 
 
-def _cause(seen: Recorded) -> Finding:
+def _cause(record: Recorded) -> Finding:
     """Apply the first matching rule, from the strongest evidence to the weakest."""
-    if not seen.incident:
-        return _of_end(seen.end)
-    if seen.health:
-        cause = _OF_SOURCE.get(str(seen.health.get("source")), Cause.HARDWARE)
-        sure = LOW if seen.health.get("source") == "straggler" else HIGH
+    if not record.incident:
+        return _cause_of_end(record.end)
+    if record.health:
+        cause = _CAUSE_BY_SOURCE.get(str(record.health.get("source")), Cause.HARDWARE)
+        confidence = LOW if record.health.get("source") == "straggler" else HIGH
         return (
             cause,
-            sure,
-            f"{seen.health.get('source')}: {seen.health.get('kind')} {seen.health.get('detail', '')}",
+            confidence,
+            f"{record.health.get('source')}: {record.health.get('kind')} {record.health.get('detail', '')}",
         )
-    if (again := _same_again(seen)) is not None:
+    if (again := _repeated_failure(record)) is not None:
         return again
-    for line in seen.kernel:
+    for line in record.kernel:
         xid = _XID.search(line)
-        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _MACHINE.search(line):
+        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _HARDWARE_ERROR.search(line):
             return Cause.HARDWARE, MEDIUM, f"kernel log: {line}"
-    if seen.blame.get("kind") in ("mismatch", "deadlock"):
-        return Cause.SOFTWARE, MEDIUM, str(seen.blame.get("text"))
-    reason, kind = str(seen.incident.get("reason", "")), seen.incident.get("cause")
-    if kind == "migration" and seen.victims:  # the migration was requested, but its target's death was not
-        reason, kind = str(seen.victims[0].get("reason", "")), seen.victims[0].get("cause")
+    if record.blame.get("kind") in ("mismatch", "deadlock"):
+        return Cause.SOFTWARE, MEDIUM, str(record.blame.get("text"))
+    reason, kind = str(record.incident.get("reason", "")), record.incident.get("cause")
+    if kind == "migration" and record.victims:  # the migration was requested, but its target's death was not
+        reason, kind = str(record.victims[0].get("reason", "")), record.victims[0].get("cause")
     match kind:
         case "migration":
-            return _of_move(seen, reason)
+            return _cause_of_migration(record, reason)
         case "hardware":
             return Cause.HARDWARE, MEDIUM, reason
         case "node":
@@ -253,13 +253,13 @@ def _cause(seen: Recorded) -> Finding:
         case "complaint":
             return Cause.NETWORK, MEDIUM, reason
         case "suspicion":
-            return _of_suspicion(seen, reason)
+            return _cause_of_suspicion(record, reason)
         case "death":
-            return _of_death(seen.victims[0] if seen.victims else {}, reason)
+            return _cause_of_death(record.victims[0] if record.victims else {}, reason)
     return Cause.UNKNOWN, LOW, reason
 
 
-def _of_end(end: Mapping[str, Any]) -> Finding:
+def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     """Classify a job that failed without an incident."""
     reason, by = str(end.get("reason", "")), end.get("by")
     if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
@@ -267,40 +267,40 @@ def _of_end(end: Mapping[str, Any]) -> Finding:
     return (Cause.OPERATOR, HIGH, reason) if by == "stop" else (Cause.UNKNOWN, LOW, reason)
 
 
-def _same_again(seen: Recorded) -> Finding | None:
+def _repeated_failure(record: Recorded) -> Finding | None:
     """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
     outside.
     """
     same: dict[tuple[Any, ...], list[int]] = {}
-    for victim in seen.victims:
+    for victim in record.victims:
         if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
             key = (victim.get("rank"), victim.get("step"), victim.get("cause"), victim.get("status"))
             same.setdefault(key, []).append(int(victim["worker"]))
     for (rank, step, *_), workers in same.items():
-        places = {seen.places.get(worker) for worker in workers}
+        places = {record.places.get(worker) for worker in workers}
         if len(workers) >= SAME_FAILURES and len(places) > 1:
             text = f"rank {rank} failed {len(workers)} times at step {step}, on {len(places)} slots"
             return Cause.SOFTWARE, HIGH, text
     return None
 
 
-def _of_move(seen: Recorded, reason: str) -> Finding:
-    moves = (seen.incident.get("evidence") or {}).get("moves") or [{}]
+def _cause_of_migration(record: Recorded, reason: str) -> Finding:
+    moves = (record.incident.get("evidence") or {}).get("moves") or [{}]
     by = str(moves[0].get("by", ""))
     if by == "its agent":
         return Cause.SCHEDULER, HIGH, reason
     return (Cause.HARDWARE, MEDIUM, reason) if by == POLICY else (Cause.OPERATOR, HIGH, reason)
 
 
-def _of_suspicion(seen: Recorded, reason: str) -> Finding:
-    worker = str(seen.victims[0]["worker"]) if seen.victims else ""
-    state = ((seen.incident.get("evidence") or {}).get(worker) or {}).get("state")
+def _cause_of_suspicion(record: Recorded, reason: str) -> Finding:
+    worker = str(record.victims[0]["worker"]) if record.victims else ""
+    state = ((record.incident.get("evidence") or {}).get(worker) or {}).get("state")
     if state == "T":
         return Cause.OPERATOR, MEDIUM, f"the process was stopped by a signal: {reason}"
     return Cause.HOST, MEDIUM if state == "D" else LOW, reason
 
 
-def _of_death(victim: Mapping[str, Any], reason: str) -> Finding:
+def _cause_of_death(victim: Mapping[str, Any], reason: str) -> Finding:
     """Classify a death by its exit status."""
     if OUT_OF_MEMORY in reason:
         return Cause.HOST, MEDIUM, reason

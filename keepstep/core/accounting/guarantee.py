@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, time
 from itertools import count
 from typing import Any
 
-from keepstep.core.accounting.classify import Classified, Outcome, Recorded, classify
+from keepstep.core.accounting.classify import Classification, Outcome, Recorded, classify
 from keepstep.core.accounting.job_history import JobHistory
 
 
@@ -41,7 +41,7 @@ class Failure:
     ledger: int
     job: str
     recorded: Recorded
-    classified: Classified
+    classified: Classification
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +160,7 @@ def _years(
     """
     years: list[dict[str, Any]] = []
     for number in count():
-        first, after = _later(start, number), _later(start, number + 1)
+        first, after = _add_years(start, number), _add_years(start, number + 1)
         begins_s, ends_s = _midnight_s(first), _midnight_s(after)
         if begins_s >= until_s:
             break
@@ -183,7 +183,7 @@ def _years(
     return years
 
 
-def _later(start: date, years: int) -> date:
+def _add_years(start: date, years: int) -> date:
     """Return the same date `years` later. 29 February becomes the 28th in a common year."""
     try:
         return start.replace(year=start.year + years)
@@ -202,14 +202,14 @@ def moment(time_s: float) -> str:
 
 def _line(failure: Failure) -> dict[str, Any]:
     """Return the report row of one failure, with its ledger entries and the evidence for its cause."""
-    seen, found = failure.recorded, failure.classified
+    record, found = failure.recorded, failure.classified
     return {
         "ledger": failure.ledger,
         "job": failure.job,
-        "number": seen.number,
-        "time": moment(seen.time_s),
-        "entries": seen.entries,
-        "reason": str(seen.incident.get("reason") or seen.end.get("reason") or ""),
+        "number": record.number,
+        "time": moment(record.time_s),
+        "entries": record.entries,
+        "reason": str(record.incident.get("reason") or record.end.get("reason") or ""),
         "cause": found.cause.value,
         "confidence": found.confidence,
         "because": found.because,
@@ -222,7 +222,7 @@ def _line(failure: Failure) -> dict[str, Any]:
         "at_most": found.at_most,
         "stalled_s": found.stalled_s,
         "wasted_gpu_s": found.wasted_gpu_s,
-        "blame": seen.blame.get("text"),
-        "files": list(seen.folders),
-        "corrections": [dict(one) for one in seen.corrections],
+        "blame": record.blame.get("text"),
+        "files": list(record.folders),
+        "corrections": [dict(one) for one in record.corrections],
     }

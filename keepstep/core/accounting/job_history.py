@@ -89,25 +89,25 @@ class _Reader:
 
     def _incident(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
         number = int(body["number"])
-        seen = self._by_number.get(number)
-        if seen is None:
-            seen = self._by_number[number] = Recorded(
+        record = self._by_number.get(number)
+        if record is None:
+            record = self._by_number[number] = Recorded(
                 number=number,
                 time_s=time_s,
                 entries=[],
                 places=self._places,
                 world_size=self.history.world_size,
             )
-            self.history.failures.append(seen)
-        seen.entries.append(sequence)
-        seen.incident, seen.closed = body, kind == "incident_closed"
-        seen.health = self._signal_of(body)
-        if not seen.step_s:
-            steps = max((int(victim.get("step", 0)) for victim in seen.victims), default=0)
-            seen.step_s = self._pace(seen.time_s, steps)
-        if seen.closed:
+            self.history.failures.append(record)
+        record.entries.append(sequence)
+        record.incident, record.closed = body, kind == "incident_closed"
+        record.health = self._signal_of(body)
+        if not record.step_s:
+            steps = max((int(victim.get("step", 0)) for victim in record.victims), default=0)
+            record.step_s = self._pace(record.time_s, steps)
+        if record.closed:
             self._stalled_s += min(float(body.get("total_s") or 0.0), time_s - self._world_s)
-        for victim in seen.victims:
+        for victim in record.victims:
             if victim.get("cause") == "node" and kind != "incident_closed":
                 self.history.nodes.turn(str(victim["node"]), False, time_s)
 
@@ -119,9 +119,9 @@ class _Reader:
         lost = {victim.get("rank") for victim in body.get("victims") or ()}
         moves = (body.get("evidence") or {}).get("moves") or ()
         reasons = [str(move.get("reason")) for move in moves if not lost or move.get("rank") in lost]
-        told = " ".join([str(body.get("reason")), *reasons])
+        text = " ".join([str(body.get("reason")), *reasons])
         for note in reversed(self._signals):
-            if str(note["reason"]) in told:
+            if str(note["reason"]) in text:
                 return dict(note["signal"])
         return {}
 
@@ -136,18 +136,18 @@ class _Reader:
                 self.history.nodes.turn(str(body["node"]), None, time_s)
             case "policy" if not body.get("dry_run"):
                 self._signals.append(body)
-            case "evidence" if (seen := self._by_number.get(int(body["incident"]))) is not None:
+            case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
                 nodes = body.get("nodes") or ()
-                seen.entries.append(sequence)
-                seen.blame = body.get("blame") or {}
-                guilty = {victim.get("node") for victim in seen.victims}
-                seen.kernel = [
-                    line for n in nodes if n.get("node") in guilty for line in n.get("notable") or ()
+                record.entries.append(sequence)
+                record.blame = body.get("blame") or {}
+                culprits = {victim.get("node") for victim in record.victims}
+                record.kernel = [
+                    line for n in nodes if n.get("node") in culprits for line in n.get("notable") or ()
                 ]
-                seen.folders = [str(node["folder"]) for node in nodes if node.get("folder")]
-            case "correction" if (seen := self._by_number.get(int(body["incident"]))) is not None:
-                seen.entries.append(sequence)
-                seen.corrections.append(body)
+                record.folders = [str(node["folder"]) for node in nodes if node.get("folder")]
+            case "correction" if (record := self._by_number.get(int(body["incident"]))) is not None:
+                record.entries.append(sequence)
+                record.corrections.append(body)
 
     def _end(self, sequence: int, time_s: float, body: Mapping[str, Any]) -> None:
         history = self.history

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from keepstep.core.events import AgentJoined
-from keepstep.core.job.broadcast import node_is_missing, tell_joined
+from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
 from keepstep.core.process_status import say_status
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import process_lost
-from keepstep.core.scheduling.backfill import fills_known
-from keepstep.core.scheduling.migration import forget_copies, has_left
-from keepstep.core.scheduling.preemption import node_is_gone, node_is_here
-from keepstep.core.state.job_state import Complaint, JobState
-from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.nodes import Link, NodeFacts
+from keepstep.core.scheduling.backfill import reconcile_backfill
+from keepstep.core.scheduling.migration import end_leave_drain, restart_migrations
+from keepstep.core.scheduling.preemption import preempted_node_joined, preempted_node_lost
+from keepstep.core.state.job_state import FailureReport, JobState
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.nodes import Link, NodeState
 
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     state.members.offer(event.node, event.slots)
-    _know(state, event)
+    _register_node(state, event)
     state.absent.discard(event.node)
     known = state.members.workers
     for number in event.workers:
@@ -28,25 +28,25 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
             continue
         known[number].pid = event.pids.get(number, known[number].pid)
         if not known[number].alive:
-            _take_back(state, known[number], now_s)
+            _readmit(state, known[number], now_s)
     for number in event.exited:
-        given_up = known.get(number)
-        if given_up is not None and not given_up.alive and given_up.status is None:
-            given_up.status = event.exited[number]  # it exited while its agent was unreachable
+        lost_worker = known.get(number)
+        if lost_worker is not None and not lost_worker.alive and lost_worker.status is None:
+            lost_worker.status = event.exited[number]  # it exited while its agent was unreachable
     missing = [w for w in state.members.of_node(event.node) if w.number not in event.workers]
     for worker in missing:
         status = event.exited.get(worker.number)
         text = f"{say_status(status)} while its agent was disconnected"
         process_lost(state, worker, status, text, now_s, "death")
-    node_is_here(state, event.node, now_s)
-    has_left(state, event.node)  # if it is still shutting down, it announces that again
-    fills_known(state, event.node, event.fills)
-    _tell_again(state, event.node)
-    tell_joined(state, event.node, now_s)
-    slots_are_back(state, now_s)
+    preempted_node_joined(state, event.node, now_s)
+    end_leave_drain(state, event.node)  # if it is still shutting down, it announces that again
+    reconcile_backfill(state, event.node, event.fills)
+    _resend_commands(state, event.node)
+    update_joined_agent(state, event.node, now_s)
+    slots_available(state, now_s)
 
 
-def slots_are_back(state: JobState, now_s: float) -> None:
+def slots_available(state: JobState, now_s: float) -> None:
     """Schedule new spares when a node's slots become available."""
     if (
         state.newest is not None and not state.restarting and state.incident is None
@@ -54,57 +54,57 @@ def slots_are_back(state: JobState, now_s: float) -> None:
         refill_later(state, now_s)
 
 
-def _tell_again(state: JobState, node: str) -> None:
+def _resend_commands(state: JobState, node: str) -> None:
     """Resend the commands that an agent may have missed while it was disconnected."""
-    forget_copies(state, node)
+    restart_migrations(state, node)
     for worker in state.members.of_node(node):
-        fenced = worker.standing is Standing.PLAYING and (
-            worker.number not in state.places or state.restarting
+        fenced = worker.stage is WorkerStage.RUNNING and (
+            worker.number not in state.member_ranks or state.restarting
         )
-        if worker.node == node and worker.standing is Standing.ENDING:
+        if worker.node == node and worker.stage is WorkerStage.ENDING:
             state.kill(worker.number, f"worker {worker.number} should already have exited")
         elif worker.node == node and fenced:
             state.kill(worker.number, f"worker {worker.number} is fenced")
-        elif worker.node == node and worker.standing is Standing.PARKED:
-            worker.stood_by = False
+        elif worker.node == node and worker.stage is WorkerStage.IDLE:
+            worker.told_to_warm_up = False
             if not state.restarting:
                 state.stand_by(worker)
 
 
-def _take_back(state: JobState, worker: Worker, now_s: float) -> None:
+def _readmit(state: JobState, worker: Worker, now_s: float) -> None:
     """Handle a worker that was declared lost but is alive. It is kept only if it has not been replaced."""
-    worker.standing = Standing.PLAYING
+    worker.stage = WorkerStage.RUNNING
     if not state.is_member(worker.number):
         state.kill(worker.number, f"worker {worker.number} was declared lost with its node")
         return
     reason = f"it rejoined with {worker.node} before it was replaced"
-    state.say(f"{state.name(worker.number)}: {reason}")
-    if state.complaint is None:
-        state.complaint = Complaint(
+    state.log(f"{state.name(worker.number)}: {reason}")
+    if state.failure_report is None:
+        state.failure_report = FailureReport(
             worker=worker.number,
             reason=reason,
             failed_s=now_s,
             seen_s=now_s,
-            until_s=now_s + state.config.complaint_grace_s,
+            until_s=now_s + state.config.report_grace_s,
         )
 
 
-def _know(state: JobState, event: AgentJoined) -> None:
+def _register_node(state: JobState, event: AgentJoined) -> None:
     """Register a node, and persist new labels or addresses for later controllers."""
     node = state.nodes.get(event.node)
     if node is None or (node.labels, node.peer) != (event.labels, event.peer):
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
     elif node.link is not Link.CONNECTED and event.node not in state.absent:
-        state.say(f"the agent of {event.node} has reconnected")
-    state.nodes[event.node] = facts = NodeFacts(name=event.node, labels=event.labels, peer=event.peer)
+        state.log(f"the agent of {event.node} has reconnected")
+    state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)
     state.link(facts, Link.CONNECTED)
     if (place := facts.place) is not None:
         state.members.ordinals[event.node] = place
     if facts.for_spares:
-        state.members.late.add(event.node)
+        state.members.spare_nodes.add(event.node)
     else:
-        state.members.late.discard(event.node)
+        state.members.spare_nodes.discard(event.node)
 
 
 def node_lost(
@@ -117,20 +117,20 @@ def node_lost(
         return
     in_order = node in state.moves.leaving and not state.has_members(node)
     text = f"node {node} has left" if in_order else f"node {node} is lost"
-    state.say(f"{text}: {reason}", "info" if in_order else "error")
-    has_left(state, node)
-    node_is_gone(state, node, now_s)
+    state.log(f"{text}: {reason}", "info" if in_order else "error")
+    end_leave_drain(state, node)
+    preempted_node_lost(state, node, now_s)
     state.absent.discard(node)
     state.members.withdraw(node)
-    fills_known(state, node, {})
+    reconcile_backfill(state, node, {})
     for worker in state.members.of_node(node):
         text = f"was lost with node {node} ({reason})"
         process_lost(state, worker, None, text, now_s, "node", first_evidence_s)
     state.links.forget(node)
-    node_is_missing(state, now_s)
+    schedule_broadcast(state, now_s)
 
 
-def miss_absent(state: JobState, now_s: float) -> None:
+def expire_absent_nodes(state: JobState, now_s: float) -> None:
     """Declare lost the nodes whose agents do not rejoin in time after a controller restart."""
     if not state.absent:
         state.absent_until_s = None

@@ -13,12 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-GATE_PHASE = "GATE"
-_BEFORE_GATE = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DONE"})
+BARRIER_PHASE = "GATE"
+_BEFORE_BARRIER = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DONE"})
 # Operations whose tensors have the same size at every member; others (all-to-all, scatter) need not.
 _SAME_SIZE = frozenset({"allreduce", "broadcast", "all_gather_single", "_allgather_base", "reduce"})
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all"}
-_NAMED = 4  # ranks listed in a message; the rest are counted
+_MAX_LISTED_RANKS = 4  # ranks listed in a message; the rest are counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,12 +111,12 @@ def find_outsider(views: Iterable[RankView]) -> Finding:
     waits = _waits(ranks)
     waited_for = {rank for missing in {wait.missing for wait in waits} for rank in missing}
     waiting = {wait.rank for wait in waits}
-    guilty = waited_for - waiting
-    if guilty:
-        return _outsider(ranks, waits, guilty)
+    culprits = waited_for - waiting
+    if culprits:
+        return _missing_rank_finding(ranks, waits, culprits)
     if waits:
         return _deadlock(ranks, waits)
-    return _nobody(ranks)
+    return _no_finding(ranks)
 
 
 # ---- the wait graph ------------------------------------------------------------------------------
@@ -134,17 +134,17 @@ def wait_graph(views: Iterable[RankView]) -> dict[int, frozenset[int]]:
 
 def _waits(ranks: Mapping[int, RankView]) -> list[_Wait]:
     members = _members(ranks)
-    absent = _Absent(ranks, members)
-    found = [wait for view in ranks.values() if (wait := _gate_wait(view, absent)) is not None]
+    absent = _MissingRanks(ranks, members)
+    found = [wait for view in ranks.values() if (wait := _barrier_wait(view, absent)) is not None]
     for view in ranks.values():
         for group in view.groups:
             if (wait := _collective_wait(view, group, absent)) is not None:
                 found.append(wait)
-            found += _paired_waits(view, group, members[group.identity])
+            found += _p2p_waits(view, group, members[group.identity])
     return found
 
 
-class _Absent:
+class _MissingRanks:
     """The ranks missing from each collective or commit barrier. Cached, because every waiting rank asks."""
 
     def __init__(
@@ -161,13 +161,13 @@ class _Absent:
             self._known[key] = tuple(rank for rank, other in entries if other.entered < sequence)
         return self._known[key]
 
-    def in_gate(self, step: int) -> tuple[int, ...]:
+    def in_barrier(self, step: int) -> tuple[int, ...]:
         key = ("", step)
         if key not in self._known:
             self._known[key] = tuple(
                 other.rank
                 for other in self._ranks.values()
-                if other.step < step or (other.step == step and other.phase in _BEFORE_GATE)
+                if other.step < step or (other.step == step and other.phase in _BEFORE_BARRIER)
             )
         return self._known[key]
 
@@ -181,15 +181,15 @@ def _members(ranks: Mapping[int, RankView]) -> dict[str, dict[int, tuple[int, Gr
     return found
 
 
-def _gate_wait(view: RankView, absent: _Absent) -> _Wait | None:
+def _barrier_wait(view: RankView, absent: _MissingRanks) -> _Wait | None:
     """Return a rank's wait in the commit barrier, which is inferred from phases and steps."""
-    if view.phase != GATE_PHASE:
+    if view.phase != BARRIER_PHASE:
         return None
-    missing = absent.in_gate(view.step)
+    missing = absent.in_barrier(view.step)
     return _Wait(view.rank, "", "gate", view.step, missing) if missing else None
 
 
-def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait | None:
+def _collective_wait(view: RankView, group: GroupView, absent: _MissingRanks) -> _Wait | None:
     """Return the first open collective that some member has not entered."""
     for call in group.calls:
         if call.open and call.peer is None:
@@ -199,9 +199,7 @@ def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait
     return None
 
 
-def _paired_waits(
-    view: RankView, group: GroupView, members: Mapping[int, tuple[int, GroupView]]
-) -> list[_Wait]:
+def _p2p_waits(view: RankView, group: GroupView, members: Mapping[int, tuple[int, GroupView]]) -> list[_Wait]:
     """Return the open sends and receives that the peer has not matched."""
     found = []
     for kind, answer in (("recv", "send"), ("send", "recv")):
@@ -220,15 +218,17 @@ def _paired_waits(
 # ---- findings ------------------------------------------------------------------------------------
 
 
-def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set[int]) -> Finding:
+def _missing_rank_finding(
+    ranks: Mapping[int, RankView], waits: Sequence[_Wait], culprits: set[int]
+) -> Finding:
     """Report the ranks missing from the collective in which the most ranks are waiting."""
-    direct = [wait for wait in waits if guilty.intersection(wait.missing)]
+    direct = [wait for wait in waits if culprits.intersection(wait.missing)]
     places = Counter((wait.label, wait.operation, wait.sequence) for wait in direct)
     (label, operation, sequence), _ = max(places.items(), key=lambda entry: (entry[1], -entry[0][2]))
     here = [
         wait for wait in direct if (wait.label, wait.operation, wait.sequence) == (label, operation, sequence)
     ]
-    named = tuple(sorted(guilty.intersection(*{wait.missing for wait in here}) or guilty))
+    named = tuple(sorted(culprits.intersection(*{wait.missing for wait in here}) or culprits))
     waiting = tuple(sorted({wait.rank for wait in here}))
     indirect = sorted({wait.rank for wait in waits} - set(waiting))
     text = (
@@ -251,17 +251,17 @@ def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set
 
 
 def _where(ranks: Mapping[int, RankView], named: Sequence[int]) -> str:
-    told = []
-    for rank in named[:_NAMED]:
+    parts = []
+    for rank in named[:_MAX_LISTED_RANKS]:
         view = ranks[rank]
         whose = "its" if len(named) == 1 else f"rank {rank}'s"
         if view.died:
-            told.append(f"{whose} process had died")
+            parts.append(f"{whose} process had died")
         elif view.state == "T":
-            told.append(f"{whose} process was stopped")
+            parts.append(f"{whose} process was stopped")
         if view.at:
-            told.append(f"{whose} main thread was in {view.at}")
-    return "".join(f"; {part}" for part in told)
+            parts.append(f"{whose} main thread was in {view.at}")
+    return "".join(f"; {part}" for part in parts)
 
 
 def _mismatch(ranks: Mapping[int, RankView]) -> Finding | None:
@@ -288,23 +288,23 @@ def _differing(
     if len(kinds) < 2:
         return None
     usual = max(kinds, key=lambda kind: (kinds[kind], kind))
-    odd = tuple(sorted(rank for rank, call in calls.items() if _kind(call) != usual))
-    others = tuple(sorted(set(calls) - set(odd)))
-    theirs = calls[odd[0]]
+    outliers = tuple(sorted(rank for rank, call in calls.items() if _kind(call) != usual))
+    others = tuple(sorted(set(calls) - set(outliers)))
+    odd_call = calls[outliers[0]]
     text = (
-        f"mismatched collectives: in call {sequence} of group {label}, {name_ranks(odd)} called "
-        f"{_describe(_kind(theirs))} but {name_ranks(others)} called {_describe(usual)}, which is a "
+        f"mismatched collectives: in call {sequence} of group {label}, {name_ranks(outliers)} called "
+        f"{_describe(_kind(odd_call))} but {name_ranks(others)} called {_describe(usual)}, which is a "
         "bug in the script"
     )
     return Finding(
         kind="mismatch",
-        text=text + _where(ranks, odd),
-        ranks=odd,
+        text=text + _where(ranks, outliers),
+        ranks=outliers,
         waiting=others,
         group=label,
-        operation=theirs.operation,
+        operation=odd_call.operation,
         sequence=sequence,
-        at={rank: ranks[rank].at for rank in odd if ranks[rank].at},
+        at={rank: ranks[rank].at for rank in outliers if ranks[rank].at},
     )
 
 
@@ -319,25 +319,27 @@ def _describe(kind: tuple[str, int]) -> str:
 
 
 def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
-    told = [
+    parts = [
         f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
         for wait in sorted(waits, key=lambda wait: wait.rank)
     ]
     involved = tuple(sorted({wait.rank for wait in waits}))
-    more = f" (and {len(told) - _NAMED} more)" if len(told) > _NAMED else ""
+    more = f" (and {len(parts) - _MAX_LISTED_RANKS} more)" if len(parts) > _MAX_LISTED_RANKS else ""
     return Finding(
         kind="deadlock",
-        text=f"the ranks are deadlocked: {'; '.join(told[:_NAMED])}{more}",
+        text=f"the ranks are deadlocked: {'; '.join(parts[:_MAX_LISTED_RANKS])}{more}",
         ranks=involved,
         waiting=involved,
-        at={rank: ranks[rank].at for rank in involved[:_NAMED] if ranks[rank].at},
+        at={rank: ranks[rank].at for rank in involved[:_MAX_LISTED_RANKS] if ranks[rank].at},
     )
 
 
-def _nobody(ranks: Mapping[int, RankView]) -> Finding:
-    in_gate = [view for view in ranks.values() if view.phase == GATE_PHASE]
-    if len(in_gate) == len(ranks):
-        return Finding(kind="nobody", text=f"all ranks reached the commit barrier at step {in_gate[0].step}")
+def _no_finding(ranks: Mapping[int, RankView]) -> Finding:
+    in_barrier = [view for view in ranks.values() if view.phase == BARRIER_PHASE]
+    if len(in_barrier) == len(ranks):
+        return Finding(
+            kind="nobody", text=f"all ranks reached the commit barrier at step {in_barrier[0].step}"
+        )
     return Finding(kind="nobody", text="no rank was missing from a collective in which others waited")
 
 
@@ -354,9 +356,9 @@ def name_ranks(numbers: Sequence[int]) -> str:
     """Format ranks for a message, abbreviating a long list."""
     if len(numbers) == 1:
         return f"rank {numbers[0]}"
-    if len(numbers) <= _NAMED:
+    if len(numbers) <= _MAX_LISTED_RANKS:
         return f"ranks {', '.join(map(str, numbers))}"
-    return f"{len(numbers)} ranks ({', '.join(map(str, numbers[:_NAMED]))}, ...)"
+    return f"{len(numbers)} ranks ({', '.join(map(str, numbers[:_MAX_LISTED_RANKS]))}, ...)"
 
 
 def _count(numbers: Sequence[int]) -> str:

@@ -18,7 +18,7 @@ STOPPED = "T"  # lowercase "t" is a debugger stop, which is not a failure
 BLOCKED_IN_KERNEL = "D"
 DEFAULT_HANG_TIMEOUT_S = 600.0
 # Scripts download, evaluate and save in these phases, so a short hang timeout does not apply.
-PATIENT_PHASES = frozenset({"SETUP", "ASIDE"})
+SLOW_PHASES = frozenset({"SETUP", "ASIDE"})
 # More CPU time than a stack dump takes: the worker is computing again.
 RESUMED_CPU_S = 0.1
 # In these phases no other rank can be waiting for the worker.
@@ -33,11 +33,11 @@ class VitalsConfig:
         stopped_s: How long a worker may stay in state T.
         hang_timeout_s: How long it may be inactive while others wait. 0 disables the limit. None uses the
             larger of `floor_s` and `pace_factor` times the longest recent step.
-        patience_s: The minimum limit in `PATIENT_PHASES` and during uninterruptible I/O.
+        patience_s: The minimum limit in `SLOW_PHASES` and during uninterruptible I/O.
         largest_gap_s: A longer gap between samples counts as unobserved time and resets detection.
         repeat_s: Interval for repeating a suspicion, which a crashed controller may have lost.
         doubt_s: Inactivity after which child processes, such as a compiler, are also sampled.
-        least_kin_share: Share of one core that the children must use together to count as progress. It is
+        min_child_share: Share of one core that the children must use together to count as progress. It is
             above zero because monitoring processes always use some.
     """
 
@@ -48,11 +48,11 @@ class VitalsConfig:
     patience_s: float = DEFAULT_HANG_TIMEOUT_S
     largest_gap_s: float = 2.0
     repeat_s: float = 5.0
-    least_cpu_s: float = 0.02
-    least_cpu_share: float = 0.02
-    least_io_bytes: int = 65_536
+    min_cpu_s: float = 0.02
+    min_cpu_share: float = 0.02
+    min_io_bytes: int = 65_536
     doubt_s: float = 3.0
-    least_kin_share: float = 0.2
+    min_child_share: float = 0.2
     kept_steps: int = 32
 
     def __post_init__(self) -> None:
@@ -104,7 +104,7 @@ class Suspicion:
 
 
 @dataclass(slots=True)
-class _Watch:
+class _WorkerTracker:
     """Per-worker tracking: its last progress, when it stopped, and the first (time, CPU) sample of its
     children.
     """
@@ -114,8 +114,8 @@ class _Watch:
     step: int
     step_s: float
     stopped_since_s: float | None = None
-    told_s: float | None = None
-    kin: tuple[float, float] | None = None
+    reported_s: float | None = None
+    children: tuple[float, float] | None = None
 
 
 class VitalsMachine:
@@ -123,7 +123,7 @@ class VitalsMachine:
 
     def __init__(self, config: VitalsConfig | None = None) -> None:
         self.config = config or VitalsConfig()
-        self._watches: dict[int, _Watch] = {}
+        self._watches: dict[int, _WorkerTracker] = {}
         self._step_times_s: deque[float] = deque(maxlen=self.config.kept_steps)
         self._last_s: float | None = None
 
@@ -137,17 +137,17 @@ class VitalsMachine:
         found = []
         for sample in samples:
             watch = self._watches.setdefault(
-                sample.worker, _Watch(mark=sample, mark_s=now_s, step=sample.step, step_s=now_s)
+                sample.worker, _WorkerTracker(mark=sample, mark_s=now_s, step=sample.step, step_s=now_s)
             )
-            self._learn_pace(watch, sample, now_s)
+            self._record_step_time(watch, sample, now_s)
             suspicion = (
-                _untrue(sample, now_s)
+                _protocol_violation(sample, now_s)
                 or self._stopped(watch, sample, now_s)
                 or self._silent(watch, sample, now_s)
             )
-            due = watch.told_s is None or now_s - watch.told_s >= self.config.repeat_s
+            due = watch.reported_s is None or now_s - watch.reported_s >= self.config.repeat_s
             if suspicion is not None and due:
-                watch.told_s = now_s
+                watch.reported_s = now_s
                 found.append(suspicion)
         return found
 
@@ -157,25 +157,25 @@ class VitalsMachine:
             number for number, watch in self._watches.items() if now_s - watch.mark_s >= self.config.doubt_s
         )
 
-    def silence_limit_s(self, sample: Sample) -> float:
+    def hang_limit_s(self, sample: Sample) -> float:
         """Return how long this worker may be inactive while others wait for it."""
         config = self.config
         if config.hang_timeout_s is None:
             limit_s = max(config.floor_s, config.pace_factor * max(self._step_times_s, default=0.0))
         else:
             limit_s = config.hang_timeout_s or math.inf
-        if sample.phase in PATIENT_PHASES or sample.state == BLOCKED_IN_KERNEL:
+        if sample.phase in SLOW_PHASES or sample.state == BLOCKED_IN_KERNEL:
             return max(limit_s, config.patience_s)
         return limit_s
 
-    def _learn_pace(self, watch: _Watch, sample: Sample, now_s: float) -> None:
+    def _record_step_time(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> None:
         # The time before the first commit includes imports and compilation, so it is not a step time.
         if sample.step > watch.step > 0:
             self._step_times_s.append((now_s - watch.step_s) / (sample.step - watch.step))
         if sample.step != watch.step:
             watch.step, watch.step_s = sample.step, now_s
 
-    def _stopped(self, watch: _Watch, sample: Sample, now_s: float) -> Suspicion | None:
+    def _stopped(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> Suspicion | None:
         if sample.state != STOPPED:
             watch.stopped_since_s = None
             return None
@@ -192,13 +192,13 @@ class VitalsMachine:
             sample=sample,
         )
 
-    def _silent(self, watch: _Watch, sample: Sample, now_s: float) -> Suspicion | None:
-        if self._moves(watch, sample, now_s) or not sample.others_wait or sample.phase in IDLE_PHASES:
-            watch.mark, watch.mark_s, watch.kin = sample, now_s, None
+    def _silent(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> Suspicion | None:
+        if self._made_progress(watch, sample, now_s) or not sample.others_wait or sample.phase in IDLE_PHASES:
+            watch.mark, watch.mark_s, watch.children = sample, now_s, None
             if sample.state != STOPPED:
-                watch.told_s = None
+                watch.reported_s = None
             return None
-        silent_s, limit_s = now_s - watch.mark_s, self.silence_limit_s(sample)
+        silent_s, limit_s = now_s - watch.mark_s, self.hang_limit_s(sample)
         if silent_s <= limit_s:
             return None
         return Suspicion(
@@ -212,30 +212,30 @@ class VitalsMachine:
             sample=sample,
         )
 
-    def _moves(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
+    def _made_progress(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> bool:
         """Return whether the worker progressed since the mark, ignoring the little CPU that a heartbeat uses."""
         config, mark = self.config, watch.mark
         if sample.state == STOPPED.lower():
             return True
-        crumbs_s = max(config.least_cpu_s, config.least_cpu_share * (now_s - watch.mark_s))
+        threshold_s = max(config.min_cpu_s, config.min_cpu_share * (now_s - watch.mark_s))
         return (
             sample.collectives != mark.collectives
             or sample.step != mark.step
             or sample.phase != mark.phase
-            or sample.cpu_s - mark.cpu_s >= crumbs_s
-            or sample.io_bytes - mark.io_bytes >= config.least_io_bytes
-            or self._has_others_work(watch, sample, now_s)
+            or sample.cpu_s - mark.cpu_s >= threshold_s
+            or sample.io_bytes - mark.io_bytes >= config.min_io_bytes
+            or self._children_are_busy(watch, sample, now_s)
         )
 
-    def _has_others_work(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
+    def _children_are_busy(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> bool:
         """Return whether the worker's child processes are computing."""
         if sample.kin_cpu_s is None:
             return False
-        if watch.kin is None:
-            watch.kin = (now_s, sample.kin_cpu_s)
-        since_s, used_s = watch.kin
+        if watch.children is None:
+            watch.children = (now_s, sample.kin_cpu_s)
+        since_s, used_s = watch.children
         spent_s = now_s - since_s
-        return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.least_kin_share * spent_s
+        return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.min_child_share * spent_s
 
 
 def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
@@ -250,7 +250,7 @@ def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
     )
 
 
-def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
+def _protocol_violation(sample: Sample, now_s: float) -> Suspicion | None:
     if not sample.lie:
         return None
     return Suspicion(

@@ -13,10 +13,10 @@ from typing import Protocol
 from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
 # Each agent sends four heartbeats per second, or fewer if that would exceed the total rate.
-FASTEST_HEARTBEAT_S = 0.25
+MIN_HEARTBEAT_S = 0.25
 MAX_HEARTBEATS_PER_S = 2000
 # A progress report costs the controller several times as much as a heartbeat.
-FASTEST_PROGRESS_S = 0.2
+MIN_PROGRESS_S = 0.2
 MAX_PROGRESS_PER_S = 200
 HEARTBEATS_MISSED = 4
 DEFAULT_TIMEOUT_S = 1.0
@@ -26,7 +26,7 @@ REPEAT_S = 1.0
 ASKING_S = 0.3
 
 
-class Heard(Protocol):
+class HeartbeatSource(Protocol):
     """When a connected agent last sent a message, and its configured heartbeat interval."""
 
     @property
@@ -37,19 +37,19 @@ class Heard(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Silence:
+class _Outage:
     last_s: float
-    told_s: float
+    reported_s: float
 
 
 def heartbeat_s(agents: int) -> float:
     """Return the heartbeat interval for a job with this many agents."""
-    return max(FASTEST_HEARTBEAT_S, agents / MAX_HEARTBEATS_PER_S)
+    return max(MIN_HEARTBEAT_S, agents / MAX_HEARTBEATS_PER_S)
 
 
 def progress_s(agents: int) -> float:
     """Return the progress report interval for a job with this many agents."""
-    return max(FASTEST_PROGRESS_S, agents / MAX_PROGRESS_PER_S)
+    return max(MIN_PROGRESS_S, agents / MAX_PROGRESS_PER_S)
 
 
 class SilenceWatch:
@@ -71,8 +71,8 @@ class SilenceWatch:
         self._doubt_s = doubt_s
         self._watched_since_s: float | None = None
         self._last_s: float | None = None
-        self._silent: dict[str, _Silence] = {}
-        self._doubted: dict[str, float] = {}  # node -> its last message when reported late
+        self._silent: dict[str, _Outage] = {}
+        self._late: dict[str, float] = {}  # node -> its last message when reported late
         self._due_s = 0.0  # no agent can time out earlier
 
     def pause_s(self, now_s: float) -> float:
@@ -88,7 +88,7 @@ class SilenceWatch:
         return True
 
     def step(
-        self, heard: Mapping[str, Heard], now_s: float
+        self, heard: Mapping[str, HeartbeatSource], now_s: float
     ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
         """Check all connected agents and forget disconnected ones. `now_s` must not decrease."""
         if self._last_s is None or now_s - self._last_s > self._largest_gap_s:
@@ -98,8 +98,10 @@ class SilenceWatch:
         self._silent = {node: silence for node, silence in self._silent.items() if node in heard}
         found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
         # There may be thousands of agents, nearly all healthy, so filter them in one pass.
-        marks = {node: agent.heard_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()}
-        quiet = [node for node, until_s in marks.items() if until_s <= now_s]
+        deadlines = {
+            node: agent.heard_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()
+        }
+        quiet = [node for node, until_s in deadlines.items() if until_s <= now_s]
         for node in dict.fromkeys([*quiet, *self._silent]):
             known, agent = self._silent.get(node), heard[node]
             if known is not None and agent.heard_s > known.last_s:
@@ -107,22 +109,22 @@ class SilenceWatch:
                 found.append(HeartbeatResumed(node=node))
                 continue
             silent_s = now_s - max(agent.heard_s, self._watched_since_s)
-            if silent_s > self._limit_s(agent) and (known is None or now_s - known.told_s >= REPEAT_S):
-                self._silent[node] = _Silence(last_s=agent.heard_s, told_s=now_s)
+            if silent_s > self._limit_s(agent) and (known is None or now_s - known.reported_s >= REPEAT_S):
+                self._silent[node] = _Outage(last_s=agent.heard_s, reported_s=now_s)
                 found.append(HeartbeatMissed(node=node, silent_s=silent_s))
-            elif self._is_new_doubt(node, agent, silent_s):
-                self._doubted[node] = agent.heard_s
+            elif self._is_newly_late(node, agent, silent_s):
+                self._late[node] = agent.heard_s
                 found.append(HeartbeatLate(node=node))
         # An agent that connects later cannot time out before a full timeout from now.
         self._due_s = (
-            now_s if self._silent else min((now_s + self._timeout_s - self._doubt_s, *marks.values()))
+            now_s if self._silent else min((now_s + self._timeout_s - self._doubt_s, *deadlines.values()))
         )
         return found
 
-    def _is_new_doubt(self, node: str, agent: Heard, silent_s: float) -> bool:
+    def _is_newly_late(self, node: str, agent: HeartbeatSource, silent_s: float) -> bool:
         """Return whether to report `HeartbeatLate`, which happens at most once per outage."""
-        known = node in self._silent or self._doubted.get(node) == agent.heard_s
+        known = node in self._silent or self._late.get(node) == agent.heard_s
         return self._doubt_s > 0 and not known and silent_s > self._limit_s(agent) - self._doubt_s
 
-    def _limit_s(self, agent: Heard) -> float:
+    def _limit_s(self, agent: HeartbeatSource) -> float:
         return max(self._timeout_s, HEARTBEATS_MISSED * agent.heartbeat_s)

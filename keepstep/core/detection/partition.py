@@ -9,19 +9,19 @@ from __future__ import annotations
 from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
-from keepstep.core.detection.node_failure import EVIDENT_STEPS, SILENT, give_up, is_dispensable
+from keepstep.core.detection.node_failure import PROGRESS_EVIDENCE_STEPS, SILENT, declare_lost, is_dispensable
 from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import Link, NodeFacts, RollCall
+from keepstep.core.state.nodes import Link, NodeState, PartitionCheck
 
-ASKED_AT_MOST = 8
-AT_ONCE = 8  # concurrent checks; thousands of agents report if the whole network fails
+MAX_PROBERS = 8
+MAX_CONCURRENT_CHECKS = 8  # concurrent checks; thousands of agents report if the whole network fails
 VALID_S = 2.0
 
 
-def knocked(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
+def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
     """Handle an agent's report that it has lost or regained contact with other nodes."""
-    node, calls = state.nodes.get(event.node), state.reach.roll_calls
+    node, calls = state.nodes.get(event.node), state.peer_directory.partition_checks
     if node is None or state.ending is not None or state.stopping is not None or state.finishing:
         return
     for name in [name for name, call in calls.items() if now_s > call.began_s + VALID_S]:
@@ -30,42 +30,44 @@ def knocked(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
     if event.answered:
         calls.pop(node.name, None)
         if node.link is Link.LOST and node.isolated:
-            state.say(f"node {node.name} can reach other nodes again and will rejoin")
+            state.log(f"node {node.name} can reach other nodes again and will rejoin")
             state.actions.append(DropAgent(node=node.name, reason="it can reach other nodes again"))
     elif node.link is not Link.CONNECTED:
         pass  # handled by `node_failure`
     elif call is None:
-        _call_the_roll(state, node, now_s)
-    elif _is_alone(state, call) and is_dispensable(state, node):
+        _start_check(state, node, now_s)
+    elif _is_isolated(state, call) and is_dispensable(state, node):
         node.since_s, node.isolated = call.began_s, True
-        askers = ", ".join(sorted(call.missing))
-        give_up(state, node, f"its agent is connected, but {askers} cannot reach it at {node.peer}", now_s)
+        probers = ", ".join(sorted(call.missing))
+        declare_lost(
+            state, node, f"its agent is connected, but {probers} cannot reach it at {node.peer}", now_s
+        )
 
 
-def roll_call_answered(state: JobState, event: ProbeAnswered) -> None:
+def partition_probe_answered(state: JobState, event: ProbeAnswered) -> None:
     """Record a probe result in the partition checks that it belongs to."""
-    for name, call in state.reach.roll_calls.items():
+    for name, call in state.peer_directory.partition_checks.items():
         if event.node == name and event.outcome == SILENT:
             call.missing.add(event.by)
         elif (event.by, event.node) == call.asked[:2] and event.outcome != SILENT:
-            call.others_meet = True
+            call.others_connected = True
 
 
-def _is_alone(state: JobState, call: RollCall) -> bool:
-    trains_on = state.published >= call.published + EVIDENT_STEPS
-    return call.others_meet and call.missing.issuperset(call.asked) and not trains_on
+def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
+    still_training = state.published >= call.published + PROGRESS_EVIDENCE_STEPS
+    return call.others_connected and call.missing.issuperset(call.asked) and not still_training
 
 
-def _call_the_roll(state: JobState, node: NodeFacts, now_s: float) -> None:
-    heard, calls = state.reach.heard, state.reach.roll_calls
-    if len(calls) >= AT_ONCE:
+def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
+    heard, calls = state.peer_directory.heard, state.peer_directory.partition_checks
+    if len(calls) >= MAX_CONCURRENT_CHECKS:
         return
-    spread = islice(heard.values(), 0, None, -(-len(heard) // ASKED_AT_MOST))
+    spread = islice(heard.values(), 0, None, -(-len(heard) // MAX_PROBERS))
     others = [other for other in spread if other is not node and other.peer]
     if len(others) < 2:
         return  # with two nodes, the faulty side cannot be identified
     asked = tuple(other.name for other in others)
-    calls[node.name] = RollCall(asked=asked, began_s=now_s, published=state.published)
+    calls[node.name] = PartitionCheck(asked=asked, began_s=now_s, published=state.published)
     timeout_s = state.config.probe_timeout_s
-    for by, sought in (*((name, node) for name in asked), (asked[0], others[1])):
-        state.actions.append(Probe(node=sought.name, peer=sought.peer, by=by, timeout_s=timeout_s))
+    for by, probed in (*((name, node) for name in asked), (asked[0], others[1])):
+        state.actions.append(Probe(node=probed.name, peer=probed.peer, by=by, timeout_s=timeout_s))

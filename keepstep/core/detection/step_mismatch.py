@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from keepstep.core.detection.desync import GATE_PHASE, RankView, name_ranks, wait_graph
+from keepstep.core.detection.desync import BARRIER_PHASE, RankView, name_ranks, wait_graph
 from keepstep.core.state.membership import Worker
 
 ADVICE = (
@@ -71,7 +71,7 @@ def _unanswered_peers(view: RankView, left: Mapping[int, RankView]) -> set[int]:
     return {
         other.rank
         for other in left.values()
-        if other.phase == GATE_PHASE
+        if other.phase == BARRIER_PHASE
         and any((group.identity, group.group_rank) in pending for group in other.groups)
     }
 

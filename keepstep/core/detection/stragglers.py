@@ -15,22 +15,22 @@ from dataclasses import dataclass
 from keepstep.core.events import ComputeTimed, SignalSeen
 
 SOURCE, KIND = "straggler", "slow_rank"
-LEAST_RATIO = 1.03  # relative to the median of the other ranks
-LEAST_EXCESS_S = 0.002  # per step; smaller differences are interpreter noise
-SCATTERS = 5.0  # required excess, in standard deviations across ranks
-ERRORS = 3.0  # required excess, in standard errors of its own median
+MIN_RATIO = 1.03  # relative to the median of the other ranks
+MIN_EXCESS_S = 0.002  # per step; smaller differences are interpreter noise
+MIN_DEVIATIONS = 5.0  # required excess, in standard deviations across ranks
+MIN_STANDARD_ERRORS = 3.0  # required excess, in standard errors of its own median
 WINDOWS = 2
 STALE_S = 180.0  # older reports are discarded
 # How long job-wide statistics are cached: a minimum, and a time per rank. They take 15 ms for 16,384 ranks.
-FLEET_S, FLEET_S_PER_RANK = 1.0, 0.0005
-FEW = 32  # with this few ranks, exclude a rank's own time from its baseline
-MOST_PER_NODE = 1024
+CACHE_S, CACHE_S_PER_RANK = 1.0, 0.0005
+FEW_RANKS = 32  # with this few ranks, exclude a rank's own time from its baseline
+MAX_RANKS_PER_NODE = 1024
 
 
 @dataclass(slots=True)
 class _Slot:
     timed: ComputeTimed
-    told_s: float
+    reported_s: float
     judged: int  # step count at the end of the last evaluated window
     slow: int = 0  # consecutive slow windows
 
@@ -40,8 +40,8 @@ class Stragglers:
 
     def __init__(self) -> None:
         self._nodes: dict[str, dict[int, _Slot]] = {}
-        self._looked_s = -math.inf
-        self._times: list[float] = []  # of all ranks at `_looked_s`
+        self._refreshed_s = -math.inf
+        self._times: list[float] = []  # of all ranks at `_refreshed_s`
         self._all = (0.0, 0.0)  # their median and spread
 
     def compare(self, node: str, timed: Iterable[ComputeTimed], now_s: float) -> list[SignalSeen]:
@@ -49,32 +49,32 @@ class Stragglers:
         compare.
         """
         before, found = self._nodes.get(node, {}), {}
-        for one in [one for one in timed if one.compute_s > 0 and one.window > 0][:MOST_PER_NODE]:
+        for one in [one for one in timed if one.compute_s > 0 and one.window > 0][:MAX_RANKS_PER_NODE]:
             old = before.get(one.slot)
             if old is None or old.timed.rank != one.rank or one.steps < old.timed.steps:
                 found[one.slot] = _Slot(one, now_s, judged=one.steps - one.window)
             else:
                 found[one.slot] = _Slot(one, now_s, old.judged, old.slow)
         self._nodes[node] = found
-        self._look_round(now_s)
+        self._refresh(now_s)
         if len(self._times) < 2:
             return []
         return [self._reading(node, slot) for slot in found.values()]
 
-    def _look_round(self, now_s: float) -> None:
+    def _refresh(self, now_s: float) -> None:
         """Refresh the job-wide statistics if they are out of date."""
-        good_for_s = max(FLEET_S, FLEET_S_PER_RANK * len(self._times))
-        if now_s < self._looked_s + good_for_s and len(self._times) > FEW:
+        good_for_s = max(CACHE_S, CACHE_S_PER_RANK * len(self._times))
+        if now_s < self._refreshed_s + good_for_s and len(self._times) > FEW_RANKS:
             return
         for node in [n for n, slots in self._nodes.items() if all(_stale(s, now_s) for s in slots.values())]:
             del self._nodes[node]
-        self._looked_s = now_s
+        self._refreshed_s = now_s
         self._times = [s.timed.compute_s for slots in self._nodes.values() for s in slots.values()]
         self._all = spread(self._times)
 
     def _reading(self, node: str, slot: _Slot) -> SignalSeen:
         timed, others = slot.timed, self._all
-        if len(self._times) <= FEW:
+        if len(self._times) <= FEW_RANKS:
             times = self._times.copy()
             times.remove(timed.compute_s)
             others = spread(times)
@@ -100,7 +100,7 @@ def spread(times: Sequence[float]) -> tuple[float, float]:
 
 
 def _stale(slot: _Slot, now_s: float) -> bool:
-    return now_s >= slot.told_s + STALE_S
+    return now_s >= slot.reported_s + STALE_S
 
 
 def _is_slow(timed: ComputeTimed, median_s: float, scatter_s: float) -> bool:
@@ -108,8 +108,8 @@ def _is_slow(timed: ComputeTimed, median_s: float, scatter_s: float) -> bool:
     error_s = 1.2533 * timed.scatter_s / math.sqrt(timed.window)
     excess_s = timed.compute_s - median_s
     return excess_s > max(
-        (LEAST_RATIO - 1) * median_s,
-        LEAST_EXCESS_S,
-        SCATTERS * scatter_s,
-        ERRORS * error_s,
+        (MIN_RATIO - 1) * median_s,
+        MIN_EXCESS_S,
+        MIN_DEVIATIONS * scatter_s,
+        MIN_STANDARD_ERRORS * error_s,
     )

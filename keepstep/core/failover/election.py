@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
 FIRST_SEAT = "(controller)"  # the original controller; later ones use their node's name
-MOST = 4  # followers; four tolerate the loss of two machines at once
+MAX_FOLLOWERS = 4  # followers; four tolerate the loss of two machines at once
 # After voting, a follower rejects other candidates for this long, so that the new controller can start.
-PATIENCE_S = 10.0
+VOTE_HOLD_S = 10.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -51,27 +51,27 @@ class Deputy:
         """Whether it is a voter."""
         return self.name in self.promise.seats
 
-    def keep(self, order: AppendEntries) -> AppendEntriesReply:
+    def keep(self, request: AppendEntries) -> AppendEntriesReply:
         """Append entries if they follow the local ones. Only hashes are kept here; the caller stores the
         contents.
         """
-        if order.ledger != self.promise.ledger:
-            self.promise, self.hashes = Promise(ledger=order.ledger), []
+        if request.ledger != self.promise.ledger:
+            self.promise, self.hashes = Promise(ledger=request.ledger), []
         promise = self.promise
-        if order.term < promise.term:
-            return self._refusal()
-        if order.term > promise.term:
-            promise.term, promise.vote = order.term, ""
-        if order.after > len(self.hashes) or self._head_of(order.after) != order.before:
-            return self._refusal()
-        end = order.after + len(order.hashes)
-        same = order.after + _alike(self.hashes[order.after : end], order.hashes)
+        if request.term < promise.term:
+            return self._rejection()
+        if request.term > promise.term:
+            promise.term, promise.vote = request.term, ""
+        if request.after > len(self.hashes) or self._head_of(request.after) != request.before:
+            return self._rejection()
+        end = request.after + len(request.hashes)
+        same = request.after + _common_prefix(self.hashes[request.after : end], request.hashes)
         if same < end:  # local entries from the first conflict on were never committed
-            self.hashes[same:] = order.hashes[same - order.after :]
-        elif order.whole and order.term > promise.kept_term:  # nor were those past a new controller's end
+            self.hashes[same:] = request.hashes[same - request.after :]
+        elif request.whole and request.term > promise.kept_term:  # nor were those past a new controller's end
             del self.hashes[end:]
-        if order.whole and end == len(self.hashes):  # else the request and its voter list are stale
-            promise.kept_term, promise.seats = order.term, order.seats
+        if request.whole and end == len(self.hashes):  # else the request and its voter list are stale
+            promise.kept_term, promise.seats = request.term, request.seats
         return AppendEntriesReply(ok=True, term=promise.term, length=end, head=self._head_of(end))
 
     def ballot(self, *, trial: bool) -> RequestVote:
@@ -102,7 +102,7 @@ class Deputy:
             return False
         if not ballot.trial:
             promise.term, promise.vote = ballot.term, ballot.seat
-            self._bound_until_s = now_s + PATIENCE_S
+            self._bound_until_s = now_s + VOTE_HOLD_S
         return True
 
     def give_up_seat(self) -> None:
@@ -116,7 +116,7 @@ class Deputy:
         """Return whether it has recently voted for another candidate."""
         return now_s < self._bound_until_s
 
-    def _refusal(self) -> AppendEntriesReply:
+    def _rejection(self) -> AppendEntriesReply:
         length = len(self.hashes)
         return AppendEntriesReply(ok=False, term=self.promise.term, length=length, head=self._head_of(length))
 
@@ -124,13 +124,13 @@ class Deputy:
         return self.hashes[length - 1] if length else ""
 
 
-def best_deputies(playing: Sequence[str], idle: Sequence[str]) -> list[str]:
+def best_deputies(with_ranks: Sequence[str], idle: Sequence[str]) -> list[str]:
     """Choose two followers, or four if possible, from nodes with and without ranks, each listed best first.
 
     At most half have no ranks, so such nodes cannot form a majority. They can therefore never elect a second
     controller while partitioned from a job that is still training.
     """
-    found = [*playing[:MOST], *idle[: len(playing)]][:MOST]
+    found = [*with_ranks[:MAX_FOLLOWERS], *idle[: len(with_ranks)]][:MAX_FOLLOWERS]
     return found[: len(found) // 2 * 2]
 
 
@@ -139,7 +139,7 @@ def majority(seats: Collection[str]) -> int:
     return len(seats) // 2 + 1
 
 
-def _alike(one: Sequence[str], other: Sequence[str]) -> int:
+def _common_prefix(one: Sequence[str], other: Sequence[str]) -> int:
     """Return the length of the common prefix."""
     return next((n for n, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), len(one))
 
@@ -155,7 +155,7 @@ class Council:
         seat: The controller's own voter name.
         held: Follower -> its number of entries when it last held the whole ledger.
         superseded: A follower has seen a newer term.
-        dismissed_at: The ledger length at the last membership change if that removed a voter, otherwise -1.
+        removed_at: The ledger length at the last membership change if that removed a voter, otherwise -1.
     """
 
     seat: str = FIRST_SEAT
@@ -163,7 +163,7 @@ class Council:
     seats: tuple[str, ...] = (FIRST_SEAT,)
     held: dict[str, int] = field(default_factory=dict)
     superseded: bool = False
-    dismissed_at: int = -1
+    removed_at: int = -1
 
     @property
     def deputies(self) -> tuple[str, ...]:
@@ -171,7 +171,7 @@ class Council:
 
     def reseat(self, seats: tuple[str, ...], length: int) -> None:
         """Apply the membership change in the last of `length` entries."""
-        self.dismissed_at = length if len(seats) < len(self.seats) else -1
+        self.removed_at = length if len(seats) < len(self.seats) else -1
         self.seats = seats
 
     def settled(self, length: int) -> bool:
@@ -179,23 +179,23 @@ class Council:
         if len(self.seats) == 2:
             # A single follower cannot be elected, and waiting for it would let its failure block the job. It
             # only needs to know that it is alone, or it could still form a majority with the removed voter.
-            length = min(length, self.dismissed_at)
-        have = 1 + sum(self.held.get(deputy, -1) >= length for deputy in self.deputies)
+            length = min(length, self.removed_at)
+        have = 1 + sum(self.held.get(follower, -1) >= length for follower in self.deputies)
         return have >= majority(self.seats) and not self.superseded
 
-    def answered(self, deputy: str, order: AppendEntries, kept: AppendEntriesReply) -> None:
+    def answered(self, follower: str, request: AppendEntries, reply: AppendEntriesReply) -> None:
         """Record a follower's reply."""
-        if kept.term > self.term:
+        if reply.term > self.term:
             self.superseded = True
-        elif kept.ok and order.whole:
-            self.held[deputy] = max(kept.length, self.held.get(deputy, -1))
+        elif reply.ok and request.whole:
+            self.held[follower] = max(reply.length, self.held.get(follower, -1))
 
     def next_seats(
-        self, wanted: Sequence[str], able: Collection[str], gone: Collection[str]
+        self, wanted: Sequence[str], responsive: Collection[str], gone: Collection[str]
     ) -> tuple[str, ...] | None:
         """Return the voters after one change toward the `wanted` followers, or None to make no change now.
 
-        `able` holds the responsive nodes, and `gone` the followers that have been unresponsive for a while.
+        `responsive` holds the nodes that answer, and `gone` the followers that have been unresponsive for a while.
         Call this only when all entries, including the previous change, are committed.
         """
         deputies = self.deputies
@@ -206,9 +206,9 @@ class Council:
             not dead and missing and len(deputies) <= len(wanted)
         ):  # add before removing, so that there are always enough voters
             seats = (*self.seats, missing[0])
-        elif leaving := dead or sorted(surplus, key=lambda one: one in able):
+        elif leaving := dead or sorted(surplus, key=lambda one: one in responsive):
             seats = tuple(seat for seat in self.seats if seat != leaving[0])
         else:
             return None
-        count = 1 + sum(seat in able for seat in seats if seat != self.seat)
+        count = 1 + sum(seat in responsive for seat in seats if seat != self.seat)
         return seats if count >= majority(seats) else None  # else nothing could be committed

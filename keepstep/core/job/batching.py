@@ -32,15 +32,15 @@ def joined(node: str, events: Sequence[Event]) -> Event:
         steps = {event.worker: event.step for event in events if isinstance(event, Resumed)}
         return NodeResumed(node=node, generation=first.generation, steps=steps)
     assert isinstance(first, RecoveryPlanned)
-    return _verdicts(node, [event for event in events if isinstance(event, RecoveryPlanned)])
+    return _merge_plans(node, [event for event in events if isinstance(event, RecoveryPlanned)])
 
 
-def as_of_node(event: RecoveryPlanned) -> NodeRecoveryPlanned:
+def as_batch(event: RecoveryPlanned) -> NodeRecoveryPlanned:
     """Convert one member's event to the batched form."""
-    return _verdicts("", [event])
+    return _merge_plans("", [event])
 
 
-def _verdicts(node: str, verdicts: Sequence[RecoveryPlanned]) -> NodeRecoveryPlanned:
+def _merge_plans(node: str, verdicts: Sequence[RecoveryPlanned]) -> NodeRecoveryPlanned:
     first = verdicts[0]
     return NodeRecoveryPlanned(
         node=node,

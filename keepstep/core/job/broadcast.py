@@ -13,7 +13,7 @@ from keepstep.core.replicas.table import ReplicaBook
 from keepstep.core.scheduling import placement
 from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import Standing
+from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
 
 INTERVAL_S = 0.1
@@ -27,27 +27,27 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     body = {**generation_to_body(generation), "reason": reason, "published": state.published}
     state.persist("generation", body)
     state.published_before = None
-    nobody = (None,) * len(generation.ranks)
-    old = nobody if generation.fresh or before is None else before.ranks
+    unassigned = (None,) * len(generation.ranks)
+    old = unassigned if generation.fresh or before is None else before.ranks
     replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
     state.ever.update(replacements.values())
     for number in replacements.values():
-        state.members.workers[number].standing = Standing.PLAYING
+        state.members.workers[number].stage = WorkerStage.RUNNING
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
         state.replicas = ReplicaBook(state.config.world_size)
         state.forget_shards()
-        state.twins_differ = ""
+        state.divergence = ""
         state.comparisons = ComparisonState()
-    state.resumed, state.complaint, state.waiting = set(), None, None
-    state.gather_until_s = state.park_until_s = None
+    state.resumed, state.failure_report, state.waiting = set(), None, None
+    state.gather_until_s = state.idle_until_s = None
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
-    state.say(f"generation {generation.number}: {reason}")
+    state.log(f"generation {generation.number}: {reason}")
     announce(state, reason)
-    for line in placement.crowded(state, [*replacements] if not generation.fresh else ()):
-        state.say(f"{line}: losing that node would lose every copy", "warning")
+    for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):
+        state.log(f"{line}: losing that node would lose every copy", "warning")
         state.persist("note", {"about": "placement", "text": line, "generation": generation.number})
     for worker in state.spares():
         state.stand_by(worker)
@@ -55,65 +55,67 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
 
 def announce(state: JobState, reason: str) -> None:
     """Send the newest generation to every agent."""
-    state.telling.known, state.telling.due_s = news(state, reason), None
-    state.actions.append(state.telling.known)
+    state.broadcast.known, state.broadcast.due_s = build_announcement(state, reason), None
+    state.actions.append(state.broadcast.known)
 
 
-def news(state: JobState, reason: str) -> Announce:
+def build_announcement(state: JobState, reason: str) -> Announce:
     """Build the announcement of the newest generation and the current nodes."""
     assert state.newest is not None
     return Announce(
         generation=state.newest,
         reason=reason,
-        peers=state.reach.peers(state.nodes),
-        keepers=placement.keepers(state),
+        peers=state.peer_directory.peers(state.nodes),
+        keepers=placement.backup_nodes(state),
         ahead=state.moves.pending,
     )
 
 
-def tell_joined(state: JobState, node: str, now_s: float) -> None:
+def update_joined_agent(state: JobState, node: str, now_s: float) -> None:
     """Bring an agent that has just joined up to date."""
-    if state.telling.protected is not None:
-        state.actions.append(SetProtected(protected=state.telling.protected, node=node))
-    if not _worth_telling(state):
+    if state.broadcast.protected is not None:
+        state.actions.append(SetProtected(protected=state.broadcast.protected, node=node))
+    if not _has_generation_to_send(state):
         return
     assert state.newest is not None
-    telling = state.telling
-    found = news(state, f"the agent of {node} joined; the current generation is {state.newest.number}")
-    if telling.known is not None and _same(telling.known, found):
-        state.actions.append(AnnounceTo(node=node, announce=telling.known))
-    elif now_s >= telling.next_s:
-        telling.next_s = now_s + INTERVAL_S
+    broadcast = state.broadcast
+    found = build_announcement(
+        state, f"the agent of {node} joined; the current generation is {state.newest.number}"
+    )
+    if broadcast.known is not None and _same_contents(broadcast.known, found):
+        state.actions.append(AnnounceTo(node=node, announce=broadcast.known))
+    elif now_s >= broadcast.next_s:
+        broadcast.next_s = now_s + INTERVAL_S
         announce(state, found.reason)
     else:
         state.actions.append(AnnounceTo(node=node, announce=found))
-        telling.due_s = telling.next_s
+        broadcast.due_s = broadcast.next_s
 
 
-def node_is_missing(state: JobState, now_s: float) -> None:
+def schedule_broadcast(state: JobState, now_s: float) -> None:
     """Schedule a broadcast after a node loss. Even if no rank died, other nodes may need a new backup node."""
     soon_s = now_s + INTERVAL_S if state.gone() else now_s  # a new generation would include it
-    state.telling.due_s = max(soon_s, state.telling.next_s)
+    state.broadcast.due_s = max(soon_s, state.broadcast.next_s)
 
 
-def tell_changes(state: JobState, now_s: float) -> None:
+def broadcast_changes(state: JobState, now_s: float) -> None:
     """Broadcast pending changes if they are due."""
-    telling = state.telling
-    if telling.due_s is None or now_s < telling.due_s:
+    broadcast = state.broadcast
+    if broadcast.due_s is None or now_s < broadcast.due_s:
         return
-    telling.due_s = None
-    if _worth_telling(state) and telling.known is not None:
-        found = news(state, "the set of nodes or backup nodes changed")
-        if not _same(telling.known, found):
-            telling.next_s = now_s + INTERVAL_S
+    broadcast.due_s = None
+    if _has_generation_to_send(state) and broadcast.known is not None:
+        found = build_announcement(state, "the set of nodes or backup nodes changed")
+        if not _same_contents(broadcast.known, found):
+            broadcast.next_s = now_s + INTERVAL_S
             announce(state, found.reason)
 
 
-def _worth_telling(state: JobState) -> bool:
+def _has_generation_to_send(state: JobState) -> bool:
     return state.newest is not None and not state.restarting and not state.finishing
 
 
-def _same(one: Announce, other: Announce) -> bool:
+def _same_contents(one: Announce, other: Announce) -> bool:
     """Return whether two announcements carry the same information."""
     return (one.generation.number, one.ahead) == (other.generation.number, other.ahead) and (
         one.peers == other.peers and one.keepers == other.keepers

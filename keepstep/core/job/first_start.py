@@ -25,13 +25,13 @@ def assign_ranks(state: JobState, now_s: float) -> None:
     """Give the next workers ranks in slot order, if the whole world can start at once."""
     members, config = state.members, state.config
     launch = members.launch
-    if state.generations or members.useful_count():
+    if state.generations or members.active_count():
         return
     slots = state.free_slots()[: config.world_size]
     if len(slots) < config.world_size or members.for_spares(*slots[-1]):
         return
     if not launch.restart_count:
-        launch.notice_at_s = now_s + (config.waiting_say_s if config.expects_init else NOTICE_S)
+        launch.notice_at_s = now_s + (config.wait_log_interval_s if config.expects_init else NOTICE_S)
     launch.ranks = {members.next_number + rank: rank for rank in range(config.world_size)}
     launch.master_addr = state.nodes[slots[0][0]].peer.rpartition(":")[0].strip("[]")
     body = {"master_addr": launch.master_addr, "restart_count": launch.restart_count}
@@ -45,7 +45,7 @@ def before_init(state: JobState) -> bool:
     if state.generations or not launch.ranks:
         return False
     if not launch.init_called:
-        checked = bool(state.spare_marks or members.failed_checks)
+        checked = bool(state.spare_tests or members.failed_checks)
         launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.spares())
     return not launch.init_called
 
@@ -65,7 +65,7 @@ def supervise(state: JobState, now_s: float) -> bool:
             return False
         launch.relaunching, launch.ranks = False, {}
         return True
-    ended = [worker for worker in members.useless() if worker.number in launch.ranks]
+    ended = [worker for worker in members.inactive() if worker.number in launch.ranks]
     if not before_init(state):
         for worker in ended:
             if worker.status == 0:
@@ -78,10 +78,10 @@ def supervise(state: JobState, now_s: float) -> bool:
     unprotected = runs_unprotected(state)
     if launch.notice_at_s is not None and (now_s >= launch.notice_at_s or launch.exited_without_init):
         launch.notice_at_s = None
-        state.say(NOTICE, "warning")
+        state.log(NOTICE, "warning")
     if not unprotected:
         return True
-    state.waiting, state.park_until_s = None, launch.notice_at_s
+    state.waiting, state.idle_until_s = None, launch.notice_at_s
     if failed := [worker for worker in ended if worker.status != 0]:
         _fail_or_relaunch(state, failed[0], now_s)
         return state.over is None and supervise(state, now_s)
@@ -102,9 +102,9 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
         state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
         return
     launch.restart_count += 1
-    launch.relaunching, state.park_until_s = True, None
-    state.say(f"{reason}; restarting all ranks ({launch.restart_count} of {config.max_restarts})", "warning")
-    for other in state.members.useful():
+    launch.relaunching, state.idle_until_s = True, None
+    state.log(f"{reason}; restarting all ranks ({launch.restart_count} of {config.max_restarts})", "warning")
+    for other in state.members.active():
         state.kill(other.number, reason, config.stop_grace_s)
 
 

@@ -12,17 +12,17 @@ from collections.abc import Iterable
 from typing import Any
 
 from keepstep.core.actions import Action, Persist, ReturnMachine
-from keepstep.core.detection.agents import agent_joined, miss_absent, node_lost
+from keepstep.core.detection.agents import agent_joined, expire_absent_nodes, node_lost
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.detection.node_failure import (
     agent_disconnected,
-    agent_doubted,
-    agent_heard,
-    agent_silent,
+    heartbeat_late,
+    heartbeat_missed,
+    heartbeat_resumed,
     probe_answered,
     watch_nodes,
 )
-from keepstep.core.detection.partition import knocked, roll_call_answered
+from keepstep.core.detection.partition import partition_probe_answered, reachability_changed
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
@@ -67,40 +67,44 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
-from keepstep.core.job.batching import as_of_node
+from keepstep.core.job.batching import as_batch
 from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
-    complained,
-    counts,
-    learn_published,
+    advance_published,
+    failure_reported,
+    is_current_report,
     progressed,
+    recovery_planned,
     resumed,
-    verdict_reached,
 )
-from keepstep.core.job.requests import Request, refusal_of, take_request
+from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.restore import rebuild
-from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_refused
+from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
 from keepstep.core.job.snapshot import snapshot
-from keepstep.core.policy.actions import pursue_policy, signal_seen
+from keepstep.core.policy.actions import evaluate_deferred_signals, signal_seen
 from keepstep.core.process_status import say_status
-from keepstep.core.recovery.backups import keeper_missed, keeper_regained
+from keepstep.core.recovery.backups import backup_missed, backup_regained
 from keepstep.core.recovery.protection import fingerprint_taken, self_check_failed, self_check_passed
-from keepstep.core.recovery.rules import next_deadline_s, pursue
-from keepstep.core.recovery.worker_loss import is_waited_for, member_lost, process_lost
+from keepstep.core.recovery.rules import advance, next_deadline_s
+from keepstep.core.recovery.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.replicas.divergence import handle_replica_event
 from keepstep.core.replicas.rules import replicas, state_described
-from keepstep.core.scheduling.backfill import fill_ended
-from keepstep.core.scheduling.migration import leave_announced, lend_ready, move_ready
-from keepstep.core.scheduling.preemption import lender_answered, pursue_borrowing, to_give_back
+from keepstep.core.scheduling.backfill import backfill_ended
+from keepstep.core.scheduling.migration import leave_announced, source_ready, target_ready
+from keepstep.core.scheduling.preemption import (
+    advance_preemptions,
+    handle_preemption_event,
+    machines_to_return,
+)
 from keepstep.core.scheduling.spare_checks import (
-    holds_too_much,
+    enforce_memory_limit,
     link_measured,
     spare_checked,
     state_size_learned,
 )
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.job_state import Ending, JobState
-from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_USAGE
 
 __all__ = ["JobConfig", "JobMachine"]
@@ -113,7 +117,7 @@ class JobMachine:
 
     def __init__(self, config: JobConfig) -> None:
         self.state = JobState(config=config)
-        self._told_to_rehearse: list[Worker] = []
+        self._warming_spares: list[Worker] = []
         self.state.members.ranks_per_node = config.ranks_per_node
 
     @classmethod
@@ -138,12 +142,12 @@ class JobMachine:
         state = self.state
         if state.over is None:
             self._take(event, now_s)
-            miss_absent(state, now_s)
+            expire_absent_nodes(state, now_s)
             watch_nodes(state, now_s)
-            pursue_policy(state, now_s)
-            pursue_borrowing(state, now_s)
-            pursue(state, now_s)
-            self._let_spares_rehearse()
+            evaluate_deferred_signals(state, now_s)
+            advance_preemptions(state, now_s)
+            advance(state, now_s)
+            self._warm_up_spares()
         actions, state.actions = state.actions, []
         return actions
 
@@ -160,18 +164,18 @@ class JobMachine:
             case AgentDisconnected():
                 agent_disconnected(state, event, now_s)
             case HeartbeatLate():
-                agent_doubted(state, event, now_s)
+                heartbeat_late(state, event, now_s)
             case HeartbeatMissed():
-                agent_silent(state, event, now_s)
+                heartbeat_missed(state, event, now_s)
             case HeartbeatResumed():
-                agent_heard(state, event, now_s)
+                heartbeat_resumed(state, event, now_s)
             case ProbeAnswered():
                 probe_answered(state, event)
-                roll_call_answered(state, event)
+                partition_probe_answered(state, event)
             case ReachabilityChanged():
-                knocked(state, event, now_s)
+                reachability_changed(state, event, now_s)
             case WorkerIdle():
-                self._worker_parked(event)
+                self._worker_idle(event)
             case SpareChecked():
                 spare_checked(state, event, now_s)
             case LinkMeasured():
@@ -181,22 +185,22 @@ class JobMachine:
             case WorkerSuspected():
                 self._worker_suspected(event, now_s)
             case FailureReported():
-                complained(state, event, now_s)
+                failure_reported(state, event, now_s)
             case Progressed():
                 progressed(state, event.generation, event.published, {event.worker: event.step}, now_s)
             case NodeProgressed():
                 progressed(state, event.generation, event.published, event.steps, now_s)
             case BackupMissed():
-                keeper_missed(state, event)
+                backup_missed(state, event)
             case BackupRegained():
-                keeper_regained(state, event)
+                backup_regained(state, event)
             case RecoveryPlanned():
-                verdict_reached(state, as_of_node(event), now_s)
+                recovery_planned(state, as_batch(event), now_s)
             case StateReceived():
-                if state.incident is not None and counts(state, event.worker, event.generation):
-                    state.incident.learn_transfer(event, now_s)
+                if state.incident is not None and is_current_report(state, event.worker, event.generation):
+                    state.incident.record_transfer(event, now_s)
             case NodeRecoveryPlanned():
-                verdict_reached(state, event, now_s)
+                recovery_planned(state, event, now_s)
             case Resumed():
                 resumed(state, event.generation, {event.worker: event.step}, now_s)
             case NodeResumed():
@@ -217,21 +221,21 @@ class JobMachine:
             case ScriptEnded():
                 script_ended(state, event, now_s)
             case UsageRejected():
-                usage_refused(state, event, now_s)
+                usage_rejected(state, event, now_s)
             case WorkerFinished():
                 self._worker_finished(event, now_s)
             case _ if isinstance(event, Request):
-                take_request(state, event, now_s)
+                handle_request(state, event, now_s)
             case LeaveAnnounced():
                 leave_announced(state, event, now_s)
             case MigrationSourceReady():
-                lend_ready(state, event)
+                source_ready(state, event)
             case MigrationTargetReady():
-                move_ready(state, event, now_s)
+                target_ready(state, event, now_s)
             case BackfillEnded():
-                fill_ended(state, event)
+                backfill_ended(state, event)
             case _ if isinstance(event, PreemptionEvent):
-                lender_answered(state, event, now_s)
+                handle_preemption_event(state, event, now_s)
             case SignalSeen():
                 signal_seen(state, event, now_s)
             case PersistFailed():
@@ -251,7 +255,7 @@ class JobMachine:
 
     def refusal(self, event: Request) -> str | None:
         """Return why a request would be rejected, or None if it would be accepted."""
-        return refusal_of(self.state, event)
+        return rejection_reason(self.state, event)
 
     def away(self) -> frozenset[str]:
         """Return the nodes whose agents have not rejoined since this controller was restored."""
@@ -259,7 +263,7 @@ class JobMachine:
 
     def to_give_back(self) -> list[ReturnMachine]:
         """Return the actions that release preempted machines after the job has ended."""
-        return to_give_back(self.state)
+        return machines_to_return(self.state)
 
     def replicas(self) -> dict[str, Any]:
         """Return the replica table that `keepstep replicas` shows."""
@@ -275,27 +279,27 @@ class JobMachine:
 
     # ---- nodes and workers ----------------------------------------------------------------------
 
-    def _worker_parked(self, event: WorkerIdle) -> None:
+    def _worker_idle(self, event: WorkerIdle) -> None:
         worker = self.state.members.workers.get(event.worker)
-        if worker is None or worker.standing not in (Standing.STARTING, Standing.PARKED):
+        if worker is None or worker.stage not in (WorkerStage.STARTING, WorkerStage.IDLE):
             return
         self.state.start_failures = 0
         if self.state.restarting and event.readiness == "hot":
             self.state.kill(worker.number, "it warmed up before the job was restarted")
             return
-        worker.standing, worker.readiness = Standing.PARKED, event.readiness
+        worker.stage, worker.readiness = WorkerStage.IDLE, event.readiness
         worker.pid = event.pid or worker.pid
         if event.readiness == "hot":
-            self.state.rehearsal_failures = 0
-            holds_too_much(self.state, worker, event.held_bytes)
+            self.state.warmup_failures = 0
+            enforce_memory_limit(self.state, worker, event.held_bytes)
 
-    def _let_spares_rehearse(self) -> None:
+    def _warm_up_spares(self) -> None:
         """Tell spares to warm up, unless a rank is vacant and they are about to be assigned to it."""
         state = self.state
         if state.over is None and not state.restarting and not state.finishing and state.waiting is None:
             spares = state.spares()
-            if spares is not self._told_to_rehearse:  # cached until a worker's standing changes
-                self._told_to_rehearse = spares
+            if spares is not self._warming_spares:  # cached until a worker's standing changes
+                self._warming_spares = spares
                 for worker in spares:
                     state.stand_by(worker)
 
@@ -308,17 +312,17 @@ class JobMachine:
             if worker.status is None:  # a status that its agent held for later delivery
                 worker.status, worker.phase = event.status, event.phase
             return
-        if not event.gone and (state.finishing or not worker.useful):
+        if not event.gone and (state.finishing or not worker.active):
             return
         worker.step, worker.phase = max(worker.step, event.step), event.phase
-        learn_published(state, event.worker, event.published)
+        advance_published(state, event.worker, event.published)
         text, evidence_s = say_status(event.status, event.oom_killed), event.first_evidence_s
         process_lost(state, worker, event.status, text, now_s, "death", evidence_s, gone=event.gone)
 
     def _worker_suspected(self, event: WorkerSuspected, now_s: float) -> None:
         state = self.state
         worker = state.members.workers.get(event.worker)
-        if worker is None or not worker.useful or state.ending or state.stopping:
+        if worker is None or not worker.active or state.ending or state.stopping:
             return
         if state.finishing:
             # It may only be waiting for ranks that have exited. Release it first, and kill it if it is
@@ -328,9 +332,9 @@ class JobMachine:
             else:
                 state.release((event.worker,))
             return
-        learn_published(state, event.worker, event.published)
+        advance_published(state, event.worker, event.published)
         if state.is_member(event.worker) and (
-            _must_be_silent(state, event) or is_waited_for(state, event, now_s)
+            _is_expected_stall(state, event) or waits_for_last_copy(state, event, now_s)
         ):
             return
         if state.config.observe:
@@ -349,7 +353,7 @@ class JobMachine:
                 state.incident.evidence[str(event.worker)] = dict(event.evidence)
         else:
             name = state.name(event.worker)
-            state.say(
+            state.log(
                 f"{name} is considered failed: {event.reason}; replacing it, no rank is affected", "warning"
             )
         if state.over is None:
@@ -369,7 +373,7 @@ class JobMachine:
     def _persist_failed(self, event: PersistFailed) -> None:
         if not self.state.ledger_lost:
             self.state.ledger_lost = True
-            self.state.say(
+            self.state.log(
                 f"cannot write the ledger ({event.reason}): training continues, but events are not recorded",
                 "error",
             )
@@ -383,15 +387,17 @@ class JobMachine:
         if state.stopping is not None:
             state.stopping.until_s = until_s
         elif event.refusal:
-            state.stopping = Ending(exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage")
+            state.stopping = PendingExit(
+                exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage"
+            )
         else:
             code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
-            state.stopping = Ending(exit_code=code, reason=reason, until_s=until_s, by="stop")
+            state.stopping = PendingExit(exit_code=code, reason=reason, until_s=until_s, by="stop")
         for worker in state.members.alive():
             state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")
 
 
-def _must_be_silent(state: JobState, event: WorkerSuspected) -> bool:
+def _is_expected_stall(state: JobState, event: WorkerSuspected) -> bool:
     """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start.
 
     Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is

@@ -11,12 +11,12 @@ from typing import Any
 
 from keepstep.core.events import WorkerSuspected
 from keepstep.core.process_status import exit_code_of
-from keepstep.core.scheduling.placement import heirs
+from keepstep.core.scheduling.placement import choose_replacements
 from keepstep.core.state.generations import vacant_ranks
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.nodes import NodeFacts
+from keepstep.core.state.nodes import NodeState
 from keepstep.exit_codes import EXIT_PEER_LOST
 
 
@@ -31,26 +31,26 @@ def observe(state: JobState, now_s: float, *, held: bool) -> None:
         if state.gather_until_s is not None and now_s < state.gather_until_s:
             return
         _end_with(state, causes, now_s)
-    elif state.complaint is not None and not held and now_s >= state.complaint.until_s:
-        complaint, state.complaint = state.complaint, None
-        lost = [node.name for node in state.suspects() if node.told and state.has_members(node.name)]
+    elif state.failure_report is not None and not held and now_s >= state.failure_report.until_s:
+        failure_report, state.failure_report = state.failure_report, None
+        lost = [node.name for node in state.suspects() if node.loss_logged and state.has_members(node.name)]
         if lost:  # already reported as a separate incident
             if gone:
                 state.end(1, f"node {', '.join(lost)} is lost; no recovery in observe mode", now_s)
             return
-        reason = f"{state.name(complaint.worker)} reports: {complaint.reason}; no worker died"
-        incident = state.open_incident("complaint", reason, now_s, complaint.failed_s, None)
+        reason = f"{state.name(failure_report.worker)} reports: {failure_report.reason}; no worker died"
+        incident = state.open_incident("complaint", reason, now_s, failure_report.failed_s, None)
         _close(state, incident, _same_map(state), now_s)
         if gone:
             state.end(1, f"{reason}; no recovery in observe mode", now_s)
 
 
-def observe_node(state: JobState, node: NodeFacts, reason: str, now_s: float) -> None:
+def observe_node(state: JobState, node: NodeState, reason: str, now_s: float) -> None:
     """Record that a node would be declared lost. Its workers keep running, and its agent may still return."""
     lost = [worker for worker in state.members.of_node(node.name) if state.is_member(worker.number)]
     if not lost:
         found = f"node {node.name} is lost: {reason}"
-        observe_reserve(
+        observe_spare(
             state, "node", found, f"would declare node {node.name} lost; no rank is affected", now_s
         )
         return
@@ -62,10 +62,10 @@ def observe_node(state: JobState, node: NodeFacts, reason: str, now_s: float) ->
     _close(state, incident, _replacement(state, [worker.number for worker in lost]), now_s)
 
 
-def observe_reserve(state: JobState, cause: str, found: str, would: str, now_s: float) -> None:
+def observe_spare(state: JobState, cause: str, found: str, would: str, now_s: float) -> None:
     """Record an incident for a spare, or a node without ranks, that would have been removed."""
     if state.incident is not None:  # a rank's incident is still collecting victims
-        state.say(f"observe: {found}: {would}", "warning")
+        state.log(f"observe: {found}: {would}", "warning")
         return
     incident = state.open_incident(cause, found, now_s, None, None)
     _close(state, incident, _would(would, course="no_rank_touched"), now_s)
@@ -82,7 +82,7 @@ def observe_suspect(state: JobState, worker: Worker, event: WorkerSuspected, now
             f"{name} is considered failed: {event.reason}",
             f"would kill and replace {name}; no rank is affected",
         )
-        observe_reserve(state, "suspicion", found, text, now_s)
+        observe_spare(state, "suspicion", found, text, now_s)
         return
     victim = victim_of(state, worker, "suspicion", f"{name} is considered failed: {event.reason}")
     incident = state.open_incident("suspicion", victim.reason, now_s, event.first_evidence_s, victim)
@@ -129,7 +129,7 @@ def _end_with(state: JobState, causes: Sequence[int], now_s: float) -> None:
 def _close(state: JobState, incident: Incident, would: dict[str, Any], now_s: float) -> None:
     incident.would = would
     state.close_incident(now_s, "observed")
-    state.say(f"observe: incident {incident.number}: {incident.reason}: {would['text']}", "warning")
+    state.log(f"observe: incident {incident.number}: {incident.reason}: {would['text']}", "warning")
 
 
 def _same_map(state: JobState) -> dict[str, Any]:
@@ -152,13 +152,13 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
     if not state.setup_over:
         return _restart(f"{begin}restart all ranks from the start of the script (failure during setup)")
     vacant = vacant_ranks(newest, gone)
-    if orphans := [rank for rank in vacant if not _has_twin(state, rank, vacant)]:
+    if orphans := [rank for rank in vacant if not _has_replica(state, rank, vacant)]:
         ranks = ", ".join(map(str, orphans))
         text = f"{begin}restart the script from its own checkpoint: rank {ranks} has no live replica"
         return _would(text, course="rollback", lost=state.published)
     spares = [worker for worker in state.spares() if worker.number not in gone]
     served = vacant[: len(spares)]
-    chosen = dict(zip(served, heirs(state, served, spares), strict=True))
+    chosen = dict(zip(served, choose_replacements(state, served, spares), strict=True))
     parts = [f"promote worker {worker} to rank {rank}" for rank, worker in chosen.items()]
     if missing := vacant[len(served) :]:
         ranks = ", ".join(map(str, missing))
@@ -169,7 +169,7 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
     return _would(text, generation=number, chosen=chosen, vacant=missing, course="rebuilt", recomputed=1)
 
 
-def _has_twin(state: JobState, rank: int, vacant: Sequence[int]) -> bool:
+def _has_replica(state: JobState, rank: int, vacant: Sequence[int]) -> bool:
     """Return whether a live rank holds the same shard. Assume so if the shard is unknown."""
     shard = state.shards.get(rank)
     if shard is None:

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from keepstep.core.events import FailureReported, NodeRecoveryPlanned
-from keepstep.core.job.startup import restart_world
+from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.recovery.waiting import refill_later
-from keepstep.core.recovery.worker_loss import complaint_wait_s
-from keepstep.core.replicas.rules import say_replicas
-from keepstep.core.scheduling.migration import enter_now, retire_donors
+from keepstep.core.recovery.worker_loss import report_wait_s
+from keepstep.core.replicas.rules import log_replicas
+from keepstep.core.scheduling.migration import force_switch, retire_donors
 from keepstep.core.state.incident import Incident
-from keepstep.core.state.job_state import Complaint, JobState
+from keepstep.core.state.job_state import FailureReport, JobState
 
-TOLD_WITHIN_S = 5.0  # after the announcement; by then all members have usually reported resuming
+RESUME_REPORT_WAIT_S = 5.0  # after the announcement; by then all members have usually reported resuming
 # Ranks that had already passed the commit barrier can still publish one step, so two are needed as evidence.
-EVIDENT_STEPS = 2
+PROGRESS_EVIDENCE_STEPS = 2
 
 
-def counts(state: JobState, worker: int, generation: int) -> bool:
+def is_current_report(state: JobState, worker: int, generation: int) -> bool:
     """Return whether a report is from a member and about the newest generation."""
     newest = state.newest
     return newest is not None and generation == newest.number and state.is_member(worker)
@@ -26,11 +26,11 @@ def counts(state: JobState, worker: int, generation: int) -> bool:
 
 def _members_among(state: JobState, workers: Iterable[int]) -> list[int]:
     """Return the workers that belong to the generation in effect. A bulk version of `is_member`."""
-    places = {} if state.restarting else state.places
+    places = {} if state.restarting else state.member_ranks
     return [worker for worker in workers if worker in places]
 
 
-def learn_published(state: JobState, worker: int, published: int) -> None:
+def advance_published(state: JobState, worker: int, published: int) -> None:
     """Advance the published step count. Non-members are ignored, because their steps may predate a restart."""
     if not state.is_member(worker) or published <= state.published:
         return
@@ -42,7 +42,7 @@ def learn_published(state: JobState, worker: int, published: int) -> None:
         state.persist("note", {"about": "setup_over", "generation": state.newest.number})
 
 
-def complained(state: JobState, event: FailureReported, now_s: float) -> None:
+def failure_reported(state: JobState, event: FailureReported, now_s: float) -> None:
     worker = state.members.workers.get(event.worker)
     if worker is None or not state.is_member(event.worker) or state.newest is None:
         return
@@ -52,16 +52,16 @@ def complained(state: JobState, event: FailureReported, now_s: float) -> None:
         return
     if state.moves.pending and event.generation == state.newest.number - 1:
         # The commit barrier can no longer signal the switch, so recover by forcing it now.
-        enter_now(state, f"{state.name(event.worker)} reports: {event.reason}")
+        force_switch(state, f"{state.name(event.worker)} reports: {event.reason}")
     if event.generation != state.newest.number:
         return
-    learn_published(state, event.worker, event.published)
+    advance_published(state, event.worker, event.published)
     failed_s = now_s if event.first_evidence_s is None else min(event.first_evidence_s, now_s)
     if state.incident is not None:
         state.incident.first_evidence_s = min(state.incident.first_evidence_s, failed_s)
-    if state.complaint is None:
-        until_s = now_s + complaint_wait_s(state)
-        state.complaint = Complaint(
+    if state.failure_report is None:
+        until_s = now_s + report_wait_s(state)
+        state.failure_report = FailureReport(
             worker=event.worker, reason=event.reason, failed_s=failed_s, seen_s=now_s, until_s=until_s
         )
 
@@ -70,56 +70,61 @@ def progressed(
     state: JobState, generation: int, published: int, steps: Mapping[int, int], now_s: float
 ) -> None:
     """Record progress. `steps` maps workers to their committed steps."""
-    told = _members_among(state, steps)
-    for number in told:
+    members = _members_among(state, steps)
+    for number in members:
         state.members.workers[number].step = steps[number]
-    if told:
-        learn_published(state, told[0], published)
+    if members:
+        advance_published(state, members[0], published)
         state.moves.step_timer.observe(state.published, now_s)
     newest = None if state.restarting else state.newest
     if state.incident is not None and newest is not None and generation == newest.number:
-        _see_it_over(state, state.incident, now_s)
+        _close_on_progress(state, state.incident, now_s)
 
 
-def _see_it_over(state: JobState, incident: Incident, now_s: float) -> None:
+def _close_on_progress(state: JobState, incident: Incident, now_s: float) -> None:
     """Close the incident once all ranks publish new steps. A `Resumed` report is lost if its agent dies."""
     since_s = incident.opened_s if incident.announced_s is None else incident.announced_s
-    if state.gone() or state.complaint is not None or state.moves.pending or now_s < since_s + TOLD_WITHIN_S:
+    if (
+        state.gone()
+        or state.failure_report is not None
+        or state.moves.pending
+        or now_s < since_s + RESUME_REPORT_WAIT_S
+    ):
         return
     if incident.published_then is None:
         incident.published_then = state.published
-    elif state.published >= incident.published_then + EVIDENT_STEPS:
-        _training_goes_on(state, state.published, now_s)
+    elif state.published >= incident.published_then + PROGRESS_EVIDENCE_STEPS:
+        _finish_recovery(state, state.published, now_s)
 
 
-def verdict_reached(state: JobState, event: NodeRecoveryPlanned, now_s: float) -> None:
+def recovery_planned(state: JobState, event: NodeRecoveryPlanned, now_s: float) -> None:
     """Record a recovery plan reported by members of the newest generation, and roll back if it requires that."""
     newest = state.newest
-    told = _members_among(state, event.connected_s)
-    if newest is None or event.generation != newest.number or not told:
+    members = _members_among(state, event.connected_s)
+    if newest is None or event.generation != newest.number or not members:
         return
     if state.moves.pending:
-        first = told[0]
-        enter_now(state, f"{state.name(first)} has entered generation {event.generation}")
+        first = members[0]
+        force_switch(state, f"{state.name(first)} has entered generation {event.generation}")
         if state.incident is not None:  # until then it was waiting for the switch step
             state.incident.announced_s = now_s - event.connected_s[first] - event.voted_s.get(first, 0.0)
     if event.target is None:
-        state.say(f"generation {event.generation}: {event.reason}", "error")
+        state.log(f"generation {event.generation}: {event.reason}", "error")
         incident = state.open_incident("complaint", event.reason, now_s, None, None)
-        incident.learn_verdict(event, told[:1], now_s)
+        incident.record_plan(event, members[:1], now_s)
         incident.steps_lost = max(incident.steps_lost, state.published)
-        restart_world(state, "rollback", f"no live copy is left ({event.reason})", now_s)
+        restart_all_ranks(state, "rollback", f"no live copy is left ({event.reason})", now_s)
         return
     if state.incident is not None:
-        state.incident.learn_verdict(event, told, now_s)
-    first, state.judged = event.generation != state.judged, event.generation
+        state.incident.record_plan(event, members, now_s)
+    first, state.last_plan_generation = event.generation != state.last_plan_generation, event.generation
     # Check only the first report: all are equal, and steps may be published before a late one arrives. A plan
     # resent to a restarted controller can also be older than the published steps.
     held = state.published if state.published_before is None else state.published_before
     if first and event.target < held:
         lost = held - event.target
         text = f"generation {event.generation} rolls back from step {held} to {event.target}"
-        state.say(f"{text}: {lost} committed steps are lost ({event.reason})", "error")
+        state.log(f"{text}: {lost} committed steps are lost ({event.reason})", "error")
         state.persist("note", {"about": "rollback", "text": text})
         state.published = event.target
         state.published_before = None
@@ -131,15 +136,15 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
     """Record resumed members, and close the incident once all have. `steps` maps workers to committed steps."""
     if state.newest is None or generation != state.newest.number:
         return
-    told = _members_among(state, steps)
-    if not told:
+    members = _members_among(state, steps)
+    if not members:
         return
-    for number in told:
+    for number in members:
         state.members.workers[number].step = steps[number]
     if state.incident is not None:
-        places = state.places
-        state.incident.learn_resumed({number: places[number] for number in told}, now_s)
-    state.resumed.update(told)
+        places = state.member_ranks
+        state.incident.record_resumed({number: places[number] for number in members}, now_s)
+    state.resumed.update(members)
     state.start_failures = 0
     if len(state.resumed) < len(state.newest.ranks):
         return  # the common case, reached once per rank
@@ -147,20 +152,20 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
         return
     if state.incident is not None and not state.incident.generations:
         return  # a restored incident: these resent reports predate the failure
-    _training_goes_on(state, max(steps[number] for number in told), now_s)
+    _finish_recovery(state, max(steps[number] for number in members), now_s)
 
 
-def _training_goes_on(state: JobState, step: int, now_s: float) -> None:
+def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
     incident = state.close_incident(now_s)
     if incident is None:  # an earlier controller closed it
         retire_donors(state)
         return
     total_s = incident.total_s() or 0.0
-    state.say(
+    state.log(
         f"incident {incident.number} resolved ({incident.resolution}) after {total_s:.3f} s: training "
         f"resumed at step {step}; committed steps lost {incident.steps_lost}, steps recomputed "
         f"{incident.steps_recomputed}"
     )
     retire_donors(state)
-    say_replicas(state)
+    log_replicas(state)
     refill_later(state, now_s)

@@ -9,13 +9,13 @@ from keepstep.core.events import (
     MigrationRequested,
     UndrainRequested,
 )
-from keepstep.core.scheduling.backfill import fill_added, fill_refusal, fill_removed
+from keepstep.core.scheduling.backfill import backfill_added, backfill_rejection, backfill_removed
 from keepstep.core.scheduling.migration import (
-    drain_refusal,
+    drain_rejection,
     drain_requested,
-    move_refusal,
-    move_requested,
-    undrain_refusal,
+    migration_rejection,
+    migration_requested,
+    undrain_rejection,
     undrain_requested,
 )
 from keepstep.core.state.job_state import JobState
@@ -23,29 +23,29 @@ from keepstep.core.state.job_state import JobState
 Request = MigrationRequested | DrainRequested | UndrainRequested | BackfillAdded | BackfillRemoved
 
 
-def refusal_of(state: JobState, request: Request) -> str | None:
+def rejection_reason(state: JobState, request: Request) -> str | None:
     """Return why a request would be rejected, or None if it would be accepted."""
     match request:
         case MigrationRequested():
-            return move_refusal(state, request.rank, request.to)
+            return migration_rejection(state, request.rank, request.to)
         case DrainRequested():
-            return drain_refusal(state, request.node)
+            return drain_rejection(state, request.node)
         case UndrainRequested():
-            return undrain_refusal(state, request.node)
+            return undrain_rejection(state, request.node)
         case BackfillAdded() | BackfillRemoved():
-            return fill_refusal(state, request)
+            return backfill_rejection(state, request)
 
 
-def take_request(state: JobState, request: Request, now_s: float) -> None:
+def handle_request(state: JobState, request: Request, now_s: float) -> None:
     """Execute a request. Each handler validates it again, because the state may have changed."""
     match request:
         case MigrationRequested():
-            move_requested(state, request, now_s)
+            migration_requested(state, request, now_s)
         case DrainRequested():
             drain_requested(state, request, now_s)
         case UndrainRequested():
             undrain_requested(state, request, now_s)
         case BackfillAdded():
-            fill_added(state, request)
+            backfill_added(state, request)
         case BackfillRemoved():
-            fill_removed(state, request, now_s)
+            backfill_removed(state, request, now_s)

@@ -10,16 +10,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from keepstep.core.actions import EndJob, Persist
-from keepstep.core.policy.actions import give_back, recall_decision
+from keepstep.core.policy.actions import lift_quarantine, restore_decision
 from keepstep.core.replicas.table import ReplicaBook
-from keepstep.core.scheduling.migration import forget_drain
-from keepstep.core.state.backfill import fill_from_body
+from keepstep.core.scheduling.migration import clear_drain
+from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import incident_from_body
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.migrations import POLICY, Move, Stage
-from keepstep.core.state.nodes import UNDATED, Link, NodeFacts
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.migrations import POLICY, Migration, Stage
+from keepstep.core.state.nodes import UNDATED, Link, NodeState
 
 
 def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -> None:
@@ -34,7 +34,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
             case "job":
                 state.begun = True
             case "generation":
-                _generation(state, body)
+                _restore_generation(state, body)
             case "incident":
                 state.incident_count = max(state.incident_count, int(body["number"]))
                 open_incident = body
@@ -43,7 +43,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
             case "incident_closed":
                 open_incident = None
             case "note":
-                _note(state, body)
+                _restore_note(state, body)
                 if body.get("about") == "restart":
                     state.restarts.note(0, float(body["at_s"]) + clock_shift_s)
                     state.restarts.counted = int(body.get("counted", state.restarts.counted))
@@ -58,16 +58,16 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
     state.shards = state.replicas.shards()
     state.absent = {worker.node for worker in state.members.workers.values()}
     for worker in state.members.workers.values():
-        worker.standing = Standing.STARTING
+        worker.stage = WorkerStage.STARTING
         if newest is not None and any(worker.number in g.members for g in state.generations):
-            worker.standing = Standing.PLAYING
+            worker.stage = WorkerStage.RUNNING
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
         state.incident = incident_from_body(open_incident, clock_shift_s)
-        state.say(f"continuing with incident {state.incident.number}: {state.incident.reason}", "warning")
+        state.log(f"continuing with incident {state.incident.number}: {state.incident.reason}", "warning")
 
 
-def _generation(state: JobState, body: Mapping[str, Any]) -> None:
+def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     generation = generation_from_body(body)
     if generation.number != len(state.generations):
         raise ValueError(f"generation {generation.number} follows {len(state.generations) - 1} in the ledger")
@@ -77,10 +77,10 @@ def _generation(state: JobState, body: Mapping[str, Any]) -> None:
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
         state.replicas = ReplicaBook(state.config.world_size)
-        state.twins_differ = ""
+        state.divergence = ""
 
 
-def _note(state: JobState, body: Mapping[str, Any]) -> None:
+def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
     match body.get("about"):
         case "worker":
             state.members.adopt(
@@ -93,13 +93,13 @@ def _note(state: JobState, body: Mapping[str, Any]) -> None:
         case "node":
             name = str(body["node"])
             labels = {str(key): str(value) for key, value in body["labels"].items()}
-            state.nodes[name] = node = NodeFacts(name=name, labels=labels, peer=str(body["peer"]))
+            state.nodes[name] = node = NodeState(name=name, labels=labels, peer=str(body["peer"]))
             node.since_s = UNDATED
             state.link(node, Link.DISCONNECTED)  # until it joins again
             if (place := node.place) is not None:
                 state.members.ordinals[name] = place
             if node.for_spares:
-                state.members.late.add(name)
+                state.members.spare_nodes.add(name)
         case "restart":
             state.restarting, state.setup_over = True, False
         case "drain":
@@ -112,32 +112,32 @@ def _note(state: JobState, body: Mapping[str, Any]) -> None:
             state.moves.draining.pop(str(body["node"]), None)
             state.moves.leaving.discard(str(body["node"]))
         case "undrain":
-            forget_drain(state, str(body["node"]))
+            clear_drain(state, str(body["node"]))
         case "move":
-            _move(state, body)
+            _restore_migration(state, body)
         case "policy":
-            recall_decision(state, body)
+            restore_decision(state, body)
         case "last_resort":
-            give_back(state, [(str(node), int(slot)) for node, slot in body["slots"]])
+            lift_quarantine(state, [(str(node), int(slot)) for node, slot in body["slots"]])
         case "fill":
-            state.fill.keep(fill_from_body(dict(body)))
+            state.fill.keep(backfill_from_body(dict(body)))
         case "retired":
             state.moves.retired.add(int(body["worker"]))
-            state.forget_places()
+            state.invalidate_members()
         case "self_check":
             failing = state.self_checks.setdefault(int(body["worker"]), {})
             failing[str(body["check"])] = str(body["reason"])
             if not body["reason"]:
                 del failing[str(body["check"])]
         case "fingerprint":
-            state.twins_differ = str(body["text"])
+            state.divergence = str(body["text"])
         case "finished":
             state.finishing, state.final_step = True, int(body["step"])
             state.cut_short = {int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()}
         case "spare_check":
             state.members.failed_checks[(str(body["node"]), int(body["slot"]))] += 1
         case "borrow":
-            state.borrowing.recall(body)
+            state.preemptions.restore(body)
         case "spare_memory" | "spare_rehearsal":
             state.spares_stay_warm = True
         case "quarantine":
@@ -148,13 +148,13 @@ def _note(state: JobState, body: Mapping[str, Any]) -> None:
             state.setup_over, state.published = True, state.config.setup_steps
 
 
-def _move(state: JobState, body: Mapping[str, Any]) -> None:
+def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:
     """Restore a migration. An unfinished one starts over, ignoring what its target had copied."""
     rank = int(body["rank"])
     if body["stage"] != Stage.ASKED.value:
         state.moves.by_rank.pop(rank, None)
         return
-    state.moves.by_rank[rank] = Move(
+    state.moves.by_rank[rank] = Migration(
         rank=rank,
         source=int(body["source"]),
         reason=str(body["reason"]),

@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from keepstep.core.detection.step_mismatch import diagnose_truncation
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.observe_mode import observe_hardware
-from keepstep.core.job.progress import learn_published
+from keepstep.core.job.progress import advance_published
 from keepstep.core.process_status import exit_code_of, say_status
 from keepstep.core.recovery.worker_loss import member_lost
-from keepstep.core.scheduling.spare_checks import rehearsal_failed
-from keepstep.core.state.job_state import Ending, JobState
-from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.scheduling.spare_checks import warmup_failed
+from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_USAGE
 
-LEFT_THE_LOOP = "DONE"  # the phase's name in the shared-memory segment
-CURE = " (pass that work to run.finish(), so that a replacement can redo it)"
+DONE_PHASE = "DONE"  # the phase's name in the shared-memory segment
+FINISH_HINT = " (pass that work to run.finish(), so that a replacement can redo it)"
 
 
-def pursue_end(state: JobState, now_s: float) -> None:
+def advance_shutdown(state: JobState, now_s: float) -> None:
     if (stopping := state.stopping) is not None:
         if now_s >= stopping.until_s or not state.members.alive():
             state.end(stopping.exit_code, stopping.reason, now_s, by=stopping.by)
@@ -31,15 +31,15 @@ def pursue_end(state: JobState, now_s: float) -> None:
     if awaited is not None and not awaited.alive:
         code = exit_code_of(awaited.status) or ending.exit_code
         state.end(code, ending.reason, now_s, by=ending.by)
-    elif now_s >= ending.until_s or (awaited is None and _others_have_decided(state)):
+    elif now_s >= ending.until_s or (awaited is None and _other_ranks_settled(state)):
         state.end(ending.exit_code, ending.reason, now_s, by=ending.by)
 
 
-def _others_have_decided(state: JobState) -> bool:
+def _other_ranks_settled(state: JobState) -> bool:
     """Return whether, after one rank exited, the others have all exited or one has continued and failed."""
     assert state.newest is not None
     workers = state.members.workers
-    return state.complaint is not None or not any(workers[number].alive for number in state.newest.ranks)
+    return state.failure_report is not None or not any(workers[number].alive for number in state.newest.ranks)
 
 
 def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
@@ -52,19 +52,19 @@ def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
             state.cut_short.setdefault(victim.rank, victim.worker)
     cut_short = {str(rank): worker for rank, worker in state.cut_short.items()}
     state.persist("note", {"about": "finished", "step": event.step, "cut_short": cut_short})
-    state.say(f"all {event.step or ''} steps are finished".replace("  ", " "))
-    idle = [w.number for w in state.members.useful() if w.number not in state.newest.members]
+    state.log(f"all {event.step or ''} steps are finished".replace("  ", " "))
+    idle = [w.number for w in state.members.active() if w.number not in state.newest.members]
     others = [number for number in state.newest.members if number != event.worker]
-    in_need = others if state.incident is not None or state.complaint is not None else []
-    leaving = tuple(sorted([*idle, *(n for n in in_need if state.members.workers[n].useful)]))
+    blocked = others if state.incident is not None or state.failure_report is not None else []
+    leaving = tuple(sorted([*idle, *(n for n in blocked if state.members.workers[n].active)]))
     if leaving:
         state.release(leaving)
     state.close_incident(now_s, "after_training" if state.cut_short else None)
 
 
-def _release_late(state: JobState, players: Sequence[Worker], now_s: float) -> None:
+def _release_late(state: JobState, rank_workers: Sequence[Worker], now_s: float) -> None:
     """Release workers that are still in the final commit barrier, where they may wait for exited peers."""
-    late = [w for w in players if w.useful and not w.finished and not w.released]
+    late = [w for w in rank_workers if w.active and not w.finished and not w.released]
     if not late:
         state.release_at_s = None
     elif state.release_at_s is None:
@@ -74,7 +74,7 @@ def _release_late(state: JobState, players: Sequence[Worker], now_s: float) -> N
         state.release(tuple(sorted(worker.number for worker in late)))
 
 
-def everybody_left(state: JobState) -> bool:
+def all_exited_cleanly(state: JobState) -> bool:
     """Return whether every member exited with status 0, even if none reported finishing."""
     if state.restarting or state.newest is None:
         return False
@@ -82,47 +82,47 @@ def everybody_left(state: JobState) -> bool:
     return all(not workers[number].alive and workers[number].status == 0 for number in state.newest.ranks)
 
 
-def pursue_finish(state: JobState, now_s: float) -> None:
+def advance_finish(state: JobState, now_s: float) -> None:
     assert state.newest is not None
-    players = [state.members.workers[number] for number in state.newest.ranks]
-    everybody = [*players, *(state.members.workers[number] for number in state.cut_short.values())]
-    if any(worker.alive for worker in everybody):
-        _release_late(state, players, now_s)
+    rank_workers = [state.members.workers[number] for number in state.newest.ranks]
+    all_workers = [*rank_workers, *(state.members.workers[number] for number in state.cut_short.values())]
+    if any(worker.alive for worker in all_workers):
+        _release_late(state, rank_workers, now_s)
         return
     state.release_at_s = None
-    if any(worker.status is None for worker in everybody):
+    if any(worker.status is None for worker in all_workers):
         # Wait for the agent to report the exit status.
         if state.status_until_s is None:
             state.status_until_s = now_s + state.config.exit_wait_s
         if now_s < state.status_until_s:
             return
-    if state.final_step and (mismatch := diagnose_truncation(players, state.final_step)):
+    if state.final_step and (mismatch := diagnose_truncation(rank_workers, state.final_step)):
         state.end(EXIT_USAGE, mismatch, now_s, by="usage")
         return
-    ends = [_end_of(state, rank) for rank in range(len(players))]
+    ends = [_rank_exit(state, rank) for rank in range(len(rank_workers))]
     failed = [end for end in ends if end.exit_code]
     for end in ends:
         if end.text and not end.exit_code:
-            state.say(f"{end.text}; all steps are committed, so the job has not failed", "warning")
+            state.log(f"{end.text}; all steps are committed, so the job has not failed", "warning")
     if not failed:
         state.end(0, "all ranks have finished", now_s)
         return
-    told = "; ".join(end.text for end in failed)
-    cure = CURE if any(end.curable for end in failed) else ""
-    reason = f"training is complete, all {state.final_step or ''} steps are committed on every rank, but {told}{cure}"
+    failures = "; ".join(end.text for end in failed)
+    hint = FINISH_HINT if any(end.needs_finish_hint for end in failed) else ""
+    reason = f"training is complete, all {state.final_step or ''} steps are committed on every rank, but {failures}{hint}"
     state.end(failed[0].exit_code, reason.replace("  ", " "), now_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _End:
+class _RankExit:
     """How a rank's last worker exited, with a message if there is anything to report."""
 
     exit_code: int = 0
     text: str = ""
-    curable: bool = False  # `run.finish` would have prevented it
+    needs_finish_hint: bool = False  # `run.finish` would have prevented it
 
 
-def _end_of(state: JobState, rank: int) -> _End:
+def _rank_exit(state: JobState, rank: int) -> _RankExit:
     """Return a rank's exit code and message, based on whether its code after the training loop completed.
 
     If a worker died before leaving the final commit barrier, only rank 0 is assumed to have had work left.
@@ -132,65 +132,65 @@ def _end_of(state: JobState, rank: int) -> _End:
     worker = state.members.workers[state.cut_short.get(rank, state.newest.ranks[rank])]
     code = exit_code_of(worker.status)
     if not code:
-        return _End()
+        return _RankExit()
     who = f"rank {rank} (worker {worker.number}) {say_status(worker.status)}"
     if worker.finished:
-        return _End(exit_code=code, text=f"{who} after its training loop ended")
-    if worker.phase == LEFT_THE_LOOP:
-        return _End(
+        return _RankExit(exit_code=code, text=f"{who} after its training loop ended")
+    if worker.phase == DONE_PHASE:
+        return _RankExit(
             exit_code=code,
             text=f"{who} in the code after the training loop, which may not have completed",
-            curable=True,
+            needs_finish_hint=True,
         )
     where = "in the final commit barrier" if worker.phase else "after its last step"
     text = f"{who} {where}: its code after the training loop did not run"
-    return _End(exit_code=code if rank == 0 else 0, text=text, curable=True)
+    return _RankExit(exit_code=code if rank == 0 else 0, text=text, needs_finish_hint=True)
 
 
 def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     """End the job for a script error, or treat a hardware error as the worker's death."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or state.ending or state.stopping or worker.standing is Standing.EXITED:
+    if worker is None or state.ending or state.stopping or worker.stage is WorkerStage.EXITED:
         return
-    if state.restarting and not worker.useful:
+    if state.restarting and not worker.active:
         return  # it is being killed for the restart, and so are its peers
     name = state.name(event.worker)
-    state.say(f"{name}: {event.summary}\n{event.traceback}".rstrip(), "error")
+    state.log(f"{name}: {event.summary}\n{event.traceback}".rstrip(), "error")
     worker.step = max(worker.step, event.step)
-    learn_published(state, event.worker, event.published)
+    advance_published(state, event.worker, event.published)
     if state.is_member(event.worker):
         if event.hardware and state.config.observe and not state.finishing:
             observe_hardware(state, worker, event.summary, now_s)
         elif event.hardware and not state.finishing:
-            if worker.useful:
+            if worker.active:
                 text = f"failed with a hardware error ({event.summary})"
                 member_lost(state, worker, "hardware", text, now_s, None, event.summary)
                 state.kill(event.worker, event.summary)
             return
     elif state.generations and not state.restarting:
-        state.say(f"{name} failed during warm-up; replacing it, no rank is affected", "warning")
+        state.log(f"{name} failed during warm-up; replacing it, no rank is affected", "warning")
         state.kill(event.worker, event.summary)
         return
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
     culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
     reason = f"{culprit} failed in {name}{where}: {event.summary}"
     until_s = now_s + state.config.exit_wait_s
-    state.ending = Ending(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
+    state.ending = PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
 
 
-def usage_refused(state: JobState, event: UsageRejected, now_s: float) -> None:
+def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
     """End the job for a usage error in a rank. In a spare, kill only that spare."""
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping:
         return
     if state.is_member(event.worker) or not state.generations or state.restarting:
         state.end(EXIT_USAGE, event.message, now_s, by="usage")
-    elif worker.useful:
-        state.say(f"{state.name(event.worker)}: {event.message}", "warning")
-        if worker.standing is Standing.STARTING:
+    elif worker.active:
+        state.log(f"{state.name(event.worker)}: {event.message}", "warning")
+        if worker.stage is WorkerStage.STARTING:
             state.start_failures += 1
-        elif worker.standing is Standing.PARKED:
-            rehearsal_failed(state)
+        elif worker.stage is WorkerStage.IDLE:
+            warmup_failed(state)
         state.kill(event.worker, event.message)
 
 
@@ -200,10 +200,10 @@ def script_ended(state: JobState, event: ScriptEnded, now_s: float) -> None:
     Its connections close before it exits, so failure reports from its peers also wait for that status.
     """
     worker = state.members.workers.get(event.worker)
-    if worker is None or not worker.useful or not state.is_member(event.worker) or state.finishing:
+    if worker is None or not worker.active or not state.is_member(event.worker) or state.finishing:
         return
     worker.step = max(worker.step, event.step)
-    learn_published(state, event.worker, event.published)
-    state.own_ends[event.worker] = event.refusal
-    if state.complaint is not None:
-        state.complaint.until_s = now_s + state.config.exit_wait_s
+    advance_published(state, event.worker, event.published)
+    state.announced_exits[event.worker] = event.refusal
+    if state.failure_report is not None:
+        state.failure_report.until_s = now_s + state.config.exit_wait_s

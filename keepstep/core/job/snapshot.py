@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from keepstep.core.recovery.backups import unkept_ranks
+from keepstep.core.recovery.backups import ranks_without_backup
 from keepstep.core.recovery.protection import protection
-from keepstep.core.scheduling.spare_checks import called_ready
+from keepstep.core.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
-from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.nodes import Link, NodeFacts
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.nodes import Link, NodeState
 
 
 def job_phase(state: JobState) -> str:
@@ -32,21 +32,24 @@ def job_phase(state: JobState) -> str:
 def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
     """Return the generation, ranks, spares, free slots, open incident and current wait.
 
-    With more than `most` ranks, only notable ones are listed (see `_apart`), because listing thousands blocks
+    With more than `most` ranks, only notable ones are listed (see `_notable_ranks`), because listing thousands blocks
     the controller.
     """
     newest = None if state.restarting else state.newest
     members = state.members
-    shield = protection(state)
-    players = newest.ranks if newest else ()
-    few = most is None or len(players) <= most
-    shown = range(len(players)) if few else _apart(state, players, most or 0)
+    protection_status = protection(state)
+    rank_workers = newest.ranks if newest else ()
+    few = most is None or len(rank_workers) <= most
+    shown = range(len(rank_workers)) if few else _notable_ranks(state, rank_workers, most or 0)
     ranks = [
-        {"rank": rank, **_worker(members.workers.get(players[rank]), players[rank], state.final_step)}
+        {
+            "rank": rank,
+            **_worker(members.workers.get(rank_workers[rank]), rank_workers[rank], state.final_step),
+        }
         for rank in shown
     ]
-    playing = set(newest.members) if newest else set()
-    others = members.alive_but(playing)
+    running = set(newest.members) if newest else set()
+    others = members.alive_except(running)
     return {
         "job": state.config.job,
         "state": job_phase(state),
@@ -54,10 +57,10 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "generation": newest.number if newest else None,
         "published": state.published,
         "ranks": ranks,
-        "ranks_not_shown": len(players) - len(ranks),
-        "ranks_playing": members.playing_among(players),
-        "spares": [_spare(state, w) for w in others if w.useful],
-        "ending": [_worker(w, w.number) for w in others if w.standing is Standing.ENDING],
+        "ranks_not_shown": len(rank_workers) - len(ranks),
+        "ranks_playing": members.count_running(rank_workers),
+        "spares": [_spare(state, w) for w in others if w.active],
+        "ending": [_worker(w, w.number) for w in others if w.stage is WorkerStage.ENDING],
         "free_slots": [{"node": node, "slot": slot} for node, slot in members.free_slots()],
         "nodes": [_node(state, facts) for facts in state.nodes.values()],
         "incident": state.incident.body() if state.incident else None,
@@ -79,33 +82,39 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "exit_code": state.over.exit_code if state.over else None,
         "reason": state.over.reason if state.over else "",
         "ledger_lost": state.ledger_lost,
-        "unkept_ranks": unkept_ranks(state),
+        "unkept_ranks": ranks_without_backup(state),
         "observe": state.config.observe,
-        "protection": {"on": shield.on, "reason": shield.reason, "ranks": list(shield.ranks)},
+        "protection": {
+            "on": protection_status.on,
+            "reason": protection_status.reason,
+            "ranks": list(protection_status.ranks),
+        },
     }
 
 
-def _apart(state: JobState, players: Sequence[int], most: int) -> Iterable[int]:
+def _notable_ranks(state: JobState, rank_workers: Sequence[int], most: int) -> Iterable[int]:
     """Select up to `most` lost ranks, up to `most` lagging ranks, and the ranks of `most` unreachable nodes.
 
     Further unreachable nodes contribute one rank each, so that they can be counted. The slowest and fastest
     ranks are always included, to show the job's progress.
     """
     workers = state.members.workers
-    steps = [worker.step if (worker := workers.get(number)) else 0 for number in players]
+    steps = [worker.step if (worker := workers.get(number)) else 0 for number in rank_workers]
     ahead = max(steps, default=0)
     behind = min(filter(None, steps), default=0)
     found = {steps.index(ahead), steps.index(behind or ahead)}
     found.update(islice((rank for rank, step in enumerate(steps) if step < ahead - 1), most))
-    found.update(state.places[number] for number in state.gone()[:most])
+    found.update(state.member_ranks[number] for number in state.gone()[:most])
     away = (node.name for node in state.nodes.values() if node.link is not Link.CONNECTED)
     for place, node in enumerate(away):
-        here = [worker.number for worker in state.members.of_node(node) if worker.number in state.places]
-        found.update(state.places[number] for number in (here if place < most else here[:1]))
+        here = [
+            worker.number for worker in state.members.of_node(node) if worker.number in state.member_ranks
+        ]
+        found.update(state.member_ranks[number] for number in (here if place < most else here[:1]))
     return sorted(found)
 
 
-def _node(state: JobState, facts: NodeFacts) -> dict[str, Any]:
+def _node(state: JobState, facts: NodeState) -> dict[str, Any]:
     return {
         "node": facts.name,
         "slots": state.members.slots.get(facts.name, 0),
@@ -119,7 +128,7 @@ def _node(state: JobState, facts: NodeFacts) -> dict[str, Any]:
 def _spare(state: JobState, worker: Worker) -> dict[str, Any]:
     """Describe a spare. Its readiness is left empty until all of its checks have passed."""
     body = _worker(worker, worker.number)
-    return body if called_ready(state, worker) else {**body, "readiness": ""}
+    return body if passed_all_checks(state, worker) else {**body, "readiness": ""}
 
 
 def _worker(worker: Worker | None, number: int, last_step: int = 0) -> dict[str, Any]:
@@ -129,7 +138,7 @@ def _worker(worker: Worker | None, number: int, last_step: int = 0) -> dict[str,
         "worker": number,
         "node": worker.node,
         "slot": worker.slot,
-        "standing": worker.standing.value,
+        "standing": worker.stage.value,
         "readiness": "warm" if worker.readiness == BEFORE_INIT else worker.readiness,
         "pid": worker.pid or None,
         # The final commit barrier increments the counter but is not a step.

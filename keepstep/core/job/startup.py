@@ -15,17 +15,17 @@ from keepstep.core.job.first_start import (
 from keepstep.core.policy.fallback import use_barred_slots
 from keepstep.core.recovery.restart_budget import renew_budget
 from keepstep.core.recovery.waiting import wait_for
-from keepstep.core.scheduling.backfill import reclaim_all, say_leaving
+from keepstep.core.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.scheduling.placement import store_node
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
-from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.state.membership import Worker, WorkerStage
 
-SLOTS_NAMED = 3
+MAX_LISTED_SLOTS = 3
 
 
-def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -> None:
+def restart_all_ranks(state: JobState, resolution: str, reason: str, now_s: float) -> None:
     """Kill every worker that has reached init(). The next generation starts from the top of the script."""
     assert state.incident is not None
     state.incident.resolution = resolution
@@ -42,37 +42,37 @@ def restart_world(state: JobState, resolution: str, reason: str, now_s: float) -
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
-    state.say(f"{reason}: restarting all ranks from the start of the script", "warning")
+    state.log(f"{reason}: restarting all ranks from the start of the script", "warning")
     state.restarting, state.published, state.setup_over = True, 0, False
-    state.complaint = state.waiting = state.gather_until_s = None
+    state.failure_report = state.waiting = state.gather_until_s = None
     reclaim_all(state, "all ranks are restarting", now_s)
-    for worker in state.members.useful():
+    for worker in state.members.active():
         # A worker that has not reached init() holds no state from before the restart.
-        if worker.standing is not Standing.STARTING:
+        if worker.stage is not WorkerStage.STARTING:
             state.kill(worker.number, reason)
 
 
-def gather_world(state: JobState, now_s: float) -> None:
+def advance_startup(state: JobState, now_s: float) -> None:
     size = state.config.world_size
     if not state.begun or not supervise(state, now_s):
         return
-    missing_nodes = state.config.nodes - (len(state.nodes) - len(state.members.late))
+    missing_nodes = state.config.nodes - (len(state.nodes) - len(state.members.spare_nodes))
     if missing_nodes > 0 and not state.generations:
         what = f"{missing_nodes} of {state.config.nodes} nodes to join"
-        wait_for(state, what, now_s, gives_up=True)
+        wait_for(state, what, now_s, times_out=True)
         return
-    use_barred_slots(state, size - state.members.useful_count(), f"for world size {size}")
+    use_barred_slots(state, size - state.members.active_count(), f"for world size {size}")
     assign_ranks(state, now_s)
-    wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.useful_count()
+    wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.active_count()
     if wanted > 0:
         state.start_workers(state.free_slots()[:wanted], "job start")
     if runs_unprotected(state):
         supervise(state, now_s)
         return
-    leaving = [job for (node, _), job in state.fill.borrowed.items() if node not in state.suspected]
+    leaving = [job for (node, _), job in state.fill.by_slot.items() if node not in state.suspected]
     if leaving:  # repeated, in case an earlier controller exited before sending it
         reclaim_all(state, "all ranks are restarting", now_s)
-    if not leaving and state.members.parked_count() >= size and len(spares := state.spares()) >= size:
+    if not leaving and state.members.idle_count() >= size and len(spares := state.spares()) >= size:
         state.waiting = None
         chosen = _first_in_slot_order(state, spares, now_s)
         if chosen:
@@ -80,50 +80,50 @@ def gather_world(state: JobState, now_s: float) -> None:
             store = store_node(state, frozenset(numbers).__contains__)
             generation = fresh_generation(state.generations, numbers, store)
             start_generation(state, generation, f"{size} workers are ready: all ranks start at step 0", now_s)
-            for worker in state.members.useful():
+            for worker in state.members.active():
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")
         return
-    state.park_until_s = None
+    state.idle_until_s = None
     alive = state.members.alive_count()
-    useful = state.members.waiting_count()
-    what = f"{size - state.members.parked_count()} of {size} workers to reach keepstep.init()"
-    if useful < size:
-        missing = size - useful
-        what = f"{missing} free slot{'s' if missing > 1 else ''} for world size {size}{_kept_out(state)}"
-    elif state.members.parked_count() >= size and state.moves.draining:
+    active = state.members.waiting_count()
+    what = f"{size - state.members.idle_count()} of {size} workers to reach keepstep.init()"
+    if active < size:
+        missing = size - active
+        what = f"{missing} free slot{'s' if missing > 1 else ''} for world size {size}{_describe_quarantined(state)}"
+    elif state.members.idle_count() >= size and state.moves.draining:
         drained = ", ".join(sorted(state.moves.draining))
         what = (
             f"{size - len(state.spares())} of {size} workers on nodes that are not drained (drained: "
             f"{drained})"
         )
     elif leaving:
-        what = say_leaving(leaving)
+        what = describe_evictions(leaving)
     elif state.members.launch.notice_at_s is None and before_init(state):
         state.waiting = None  # already reported, and it may last for the whole job
         return
-    ending = bool(alive) and useful < size and alive >= size
-    wait_for(state, what, now_s, gives_up=useful < size and not ending, quiet_at_first=True)
+    ending = bool(alive) and active < size and alive >= size
+    wait_for(state, what, now_s, times_out=active < size and not ending, skip_first_log=True)
 
 
-def _kept_out(state: JobState) -> str:
+def _describe_quarantined(state: JobState) -> str:
     """Describe the quarantined slots, to explain why the job has not started."""
     lost = sorted(state.members.quarantined)
-    named = ", ".join(f"slot {slot} of {node}" for node, slot in lost[:SLOTS_NAMED])
-    more = f" and {len(lost) - SLOTS_NAMED} more" if len(lost) > SLOTS_NAMED else ""
+    named = ", ".join(f"slot {slot} of {node}" for node, slot in lost[:MAX_LISTED_SLOTS])
+    more = f" and {len(lost) - MAX_LISTED_SLOTS} more" if len(lost) > MAX_LISTED_SLOTS else ""
     return f" (quarantined after failed checks: {named}{more})" if lost else ""
 
 
 def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float) -> list[Worker]:
     """Choose the workers for ranks 0..N-1, preferring the first slots unless those are slow to start."""
-    living = [worker for worker in state.members.useful() if worker.standing is not Standing.PLAYING]
+    living = [worker for worker in state.members.active() if worker.stage is not WorkerStage.RUNNING]
     preferred = in_rank_order(state, living)
-    if all(worker.standing is Standing.PARKED for worker in preferred):
+    if all(worker.stage is WorkerStage.IDLE for worker in preferred):
         return preferred
-    if state.park_until_s is None:
-        state.park_until_s = now_s + state.config.park_grace_s
-    if now_s < state.park_until_s:
+    if state.idle_until_s is None:
+        state.idle_until_s = now_s + state.config.idle_grace_s
+    if now_s < state.idle_until_s:
         return []
-    state.park_until_s = now_s + max(state.config.park_grace_s, 1.0)  # in case they are too few
+    state.idle_until_s = now_s + max(state.config.idle_grace_s, 1.0)  # in case they are too few
     # A spare that waits before init() is no further than a rank that is still preparing its data.
     return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

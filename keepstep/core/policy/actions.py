@@ -10,14 +10,19 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
-from keepstep.core.policy.engine import Decision, Place, Whereabouts, remember
+from keepstep.core.policy.engine import Decision, Place, Whereabouts, insert_bounded
 from keepstep.core.policy.rules import Act
 from keepstep.core.recovery.protection import unprotected
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import member_lost
-from keepstep.core.scheduling.migration import drain_refusal, drain_requested, move_refusal, move_requested
+from keepstep.core.scheduling.migration import (
+    drain_rejection,
+    drain_requested,
+    migration_rejection,
+    migration_requested,
+)
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import Standing
+from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.migrations import POLICY
 
 NOTE = "policy"
@@ -25,98 +30,98 @@ NOTE = "policy"
 
 def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     """Evaluate a signal. During setup, when ranks cannot migrate, defer the newest signal of each kind."""
-    if event.node not in state.members.slots or _ends(state):
+    if event.node not in state.members.slots or _is_ending(state):
         return
     if state.restarting or not state.setup_over:
         key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
-        remember(state.policy.later, key, event)
+        insert_bounded(state.policy.deferred, key, event)
         return
-    _judge(state, event, now_s)
+    _evaluate(state, event, now_s)
 
 
-def pursue_policy(state: JobState, now_s: float) -> None:
+def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
     """Evaluate the signals that were deferred during setup."""
-    if not state.policy.later or state.restarting or not state.setup_over or _ends(state):
+    if not state.policy.deferred or state.restarting or not state.setup_over or _is_ending(state):
         return
-    waiting, state.policy.later = state.policy.later, {}
+    waiting, state.policy.deferred = state.policy.deferred, {}
     for event in waiting.values():
         if event.node in state.members.slots:
-            _judge(state, event, now_s)
+            _evaluate(state, event, now_s)
 
 
-def recall_decision(state: JobState, body: Mapping[str, Any]) -> None:
+def restore_decision(state: JobState, body: Mapping[str, Any]) -> None:
     """Restore a decision from an earlier controller's ledger entry."""
-    state.policy.recalled.append(body)
+    state.policy.restored.append(body)
     if body["dry_run"]:
         return
     place = (str(body["node"]), body["slot"])
     if body["keep_out"]:
-        _bar(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
+        _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
     for node, slot in body["innocent"]:
-        give_back(state, [(str(node), int(slot))])
+        lift_quarantine(state, [(str(node), int(slot))])
 
 
-def _ends(state: JobState) -> bool:
+def _is_ending(state: JobState) -> bool:
     return bool(state.finishing or state.stopping or state.ending or state.over)
 
 
-def _judge(state: JobState, event: SignalSeen, now_s: float) -> None:
-    book = state.policy
-    decision = book.judge(event, _whereabouts(state, event), now_s)
+def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
+    engine = state.policy
+    decision = engine.judge(event, _affected_ranks(state, event), now_s)
     if decision is None:
         return
-    dry = book.policy.dry_run or state.config.observe
+    dry = engine.policy.dry_run or state.config.observe
     if not dry and not decision.refused:
-        decision = replace(decision, refused=_impossible(state, decision))
-    book.settle(decision, now_s)
+        decision = replace(decision, refused=_rejection(state, decision))
+    engine.settle(decision, now_s)
     refused = decision.refused
     out = decision.rule.quarantine if not refused and decision.action is not Act.ALERT else "none"
     if decision.action is Act.QUARANTINE and not refused and out == "none":
         out = "slot" if event.slot is not None else "node"
-    innocent = [] if dry else [place for place in book.innocent if place[1] is not None]
-    book.innocent.clear()
+    exonerated = [] if dry else [place for place in engine.exonerated if place[1] is not None]
+    engine.exonerated.clear()
     slots = state.members.slots.get(event.node, 0)
     body = {
         "about": NOTE,
         **decision.body(),
         "keep_out": "" if out == "none" else out,
         "slots": slots,
-        "innocent": [list(place) for place in innocent],
+        "innocent": [list(place) for place in exonerated],
         "dry_run": dry,
         "at_s": now_s,
     }
     state.persist("note", body)
-    remember(book.verdicts, (event.node, event.slot), body)
-    _say(state, decision, dry)
-    give_back(state, [(node, slot) for node, slot in innocent if slot is not None])
+    insert_bounded(engine.verdicts, (event.node, event.slot), body)
+    _log_decision(state, decision, dry)
+    lift_quarantine(state, [(node, slot) for node, slot in exonerated if slot is not None])
     if not dry and not refused:
         if out != "none":
-            _bar(state, _slots(state, (event.node, event.slot), out, slots))
-            _end_spares(state, now_s)
-        _carry_out(state, decision, now_s)
+            _quarantine(state, _slots(state, (event.node, event.slot), out, slots))
+            _kill_quarantined_spares(state, now_s)
+        _execute(state, decision, now_s)
 
 
-def _say(state: JobState, decision: Decision, dry: bool) -> None:
+def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:
     ranks = decision.ranks
-    whom = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
+    subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
     if decision.action is Act.DRAIN:
-        whom = f" {decision.signal.node}"
-    what = f"{decision.action.value}{whom}"
+        subject = f" {decision.signal.node}"
+    what = f"{decision.action.value}{subject}"
     if decision.refused:
-        state.say(f"policy: cannot {what}: {decision.refused}; {decision.reason}", "warning")
+        state.log(f"policy: cannot {what}: {decision.refused}; {decision.reason}", "warning")
     elif dry:
-        state.say(f"policy (dry run): would {what}; {decision.reason}", "warning")
+        state.log(f"policy (dry run): would {what}; {decision.reason}", "warning")
     elif decision.action is not Act.IGNORE:
-        state.say(f"policy: {what}; {decision.reason}", "warning")
+        state.log(f"policy: {what}; {decision.reason}", "warning")
 
 
-def _whereabouts(state: JobState, event: SignalSeen) -> Whereabouts:
+def _affected_ranks(state: JobState, event: SignalSeen) -> Whereabouts:
     newest, workers = state.newest, state.members.workers
     assert newest is not None
     here = []
     for rank, number in enumerate(newest.ranks):
         worker = workers.get(number)
-        if worker is not None and worker.useful and worker.node == event.node:
+        if worker is not None and worker.active and worker.node == event.node:
             here.append((rank, worker.slot))
     return Whereabouts(
         ranks=tuple(rank for rank, slot in here if event.slot in (None, slot)),
@@ -125,34 +130,34 @@ def _whereabouts(state: JobState, event: SignalSeen) -> Whereabouts:
     )
 
 
-def _impossible(state: JobState, decision: Decision) -> str:
+def _rejection(state: JobState, decision: Decision) -> str:
     """Return why the decision cannot be executed now, or ""."""
     match decision.action:
         case Act.MIGRATE:
-            refusals = (move_refusal(state, rank, "") for rank in decision.ranks)
+            refusals = (migration_rejection(state, rank, "") for rank in decision.ranks)
             return next((why for why in refusals if why is not None), "")
         case Act.DRAIN:
-            return drain_refusal(state, decision.signal.node) or ""
+            return drain_rejection(state, decision.signal.node) or ""
         case Act.REBUILD:
-            return _no_replica(state, decision)
+            return _rebuild_rejection(state, decision)
     return ""
 
 
-def _no_replica(state: JobState, decision: Decision) -> str:
+def _rebuild_rejection(state: JobState, decision: Decision) -> str:
     """Return why the ranks cannot be rebuilt, or "". Their machine may hold the only copy of their state."""
     assert state.newest is not None
     lost = _lost(state, decision)
     if (why := unprotected(state, [state.newest.ranks[rank] for rank in lost])) is not None:
         return f"protection is off ({why}), so killing it would end the job"
-    shut = decision.signal.node if decision.rule.quarantine == "node" else ""
-    room = sum(spare.node != shut for spare in state.reserves())
-    room += sum(node != shut for node, _ in state.free_slots())
+    excluded_node = decision.signal.node if decision.rule.quarantine == "node" else ""
+    room = sum(spare.node != excluded_node for spare in state.reserves())
+    room += sum(node != excluded_node for node, _ in state.free_slots())
     if room < len(lost) + len(state.gone()):
         return "there is neither a spare nor a free slot to rebuild it on"
     for rank in lost:
         shard = state.shards.get(rank)
         if shard is not None and not any(
-            one == shard and twin not in lost for twin, one in state.shards.items()
+            one == shard and replica not in lost for replica, one in state.shards.items()
         ):
             return f"rank {rank} has no live replica to rebuild from"
     return ""
@@ -160,21 +165,21 @@ def _no_replica(state: JobState, decision: Decision) -> str:
 
 def _lost(state: JobState, decision: Decision) -> list[int]:
     """Return the ranks that a rebuild kills, which are those on the signal's own slot or node."""
-    where = _whereabouts(state, decision.signal)
+    where = _affected_ranks(state, decision.signal)
     return [rank for rank in decision.ranks if rank in where.ranks]
 
 
-def _carry_out(state: JobState, decision: Decision, now_s: float) -> None:
+def _execute(state: JobState, decision: Decision, now_s: float) -> None:
     node, reason = decision.signal.node, decision.reason
     lost = _lost(state, decision) if decision.action is Act.REBUILD else []
     whole = decision.action is Act.DRAIN or (
         decision.action in (Act.REBUILD, Act.MIGRATE) and decision.rule.quarantine == "node"
     )
-    if whole and drain_refusal(state, node) is None:
+    if whole and drain_rejection(state, node) is None:
         drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
     if decision.action is Act.MIGRATE and not whole:
         for rank in decision.ranks:
-            move_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
+            migration_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
     for rank in lost:
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]
@@ -193,23 +198,23 @@ def _slots(state: JobState, place: Place, out: str, slots: int) -> list[tuple[st
     return [(node, one) for one in range(slots)]
 
 
-def _bar(state: JobState, places: Iterable[tuple[str, int]]) -> None:
+def _quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
     new = [place for place in places if place not in state.members.quarantined]
     state.members.quarantined.update(new)
-    state.policy_barred.update(new)
+    state.policy_quarantined.update(new)
 
 
-def give_back(state: JobState, places: Iterable[tuple[str, int]]) -> None:
+def lift_quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
     """Lift the policy's quarantine of these slots."""
-    mine = [place for place in places if place in state.policy_barred]
-    state.members.quarantined.difference_update(mine)
-    state.policy_barred.difference_update(mine)
+    lifted = [place for place in places if place in state.policy_quarantined]
+    state.members.quarantined.difference_update(lifted)
+    state.policy_quarantined.difference_update(lifted)
 
 
-def _end_spares(state: JobState, now_s: float) -> None:
+def _kill_quarantined_spares(state: JobState, now_s: float) -> None:
     """Kill the spares on slots that the policy has quarantined, and schedule replacements."""
-    for worker in state.members.useful():
-        barred = (worker.node, worker.slot) in state.policy_barred
-        if barred and worker.standing in (Standing.STARTING, Standing.PARKED):
+    for worker in state.members.active():
+        quarantined = (worker.node, worker.slot) in state.policy_quarantined
+        if quarantined and worker.stage in (WorkerStage.STARTING, WorkerStage.IDLE):
             state.kill(worker.number, f"slot {worker.slot} of {worker.node} is quarantined by the policy")
             refill_later(state, now_s)

@@ -15,11 +15,11 @@ from keepstep.core.policy.rules import ANY, Act, Policy, Rule
 
 HOUR_S = 3600.0
 RETRY_S = 60.0  # a rejected action is reconsidered after this time
-MOST_KEPT = 10_000  # limit for each of streaks, cooldowns and decisions; the oldest are dropped
+MAX_ENTRIES = 10_000  # limit for each of streaks, cooldowns and decisions; the oldest are dropped
 # A reading stays valid until the next one, up to this limit. Ranks with long steps report only every few
 # minutes.
-STANDS_S = 300.0
-SPENDING = (Act.MIGRATE, Act.DRAIN, Act.REBUILD)
+READING_VALID_S = 300.0
+BUDGETED_ACTIONS = (Act.MIGRATE, Act.DRAIN, Act.REBUILD)
 K = TypeVar("K")
 V = TypeVar("V")
 Place = tuple[str, int | None]  # node and slot; None: the whole node
@@ -90,20 +90,24 @@ class PolicyBook:
 
     policy: Policy
     streaks: dict[tuple[str, str, str, int | None, str], _Streak] = field(default_factory=dict)
-    quiet_until_s: dict[tuple[str, object], float] = field(default_factory=dict)  # by rule and place or rank
+    cooldown_until_s: dict[tuple[str, object], float] = field(
+        default_factory=dict
+    )  # by rule and place or rank
     spent: deque[tuple[float, int]] = field(default_factory=deque)  # (time, rank)
     moved: dict[tuple[str, int], tuple[float, Place]] = field(
         default_factory=dict
     )  # last migration by rule, rank
     uncured: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
-    later: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)  # signals deferred during setup
-    recalled: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
-    innocent: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
+    deferred: dict[tuple[object, ...], SignalSeen] = field(
+        default_factory=dict
+    )  # signals deferred during setup
+    restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
+    exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
 
     def judge(self, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""
-        self.recall(now_s)
+        self.restore(now_s)
         if signal.whose == OTHERS:
             return None
         rules = [rule for rule in self.policy.rules if rule.about(signal)]
@@ -122,15 +126,15 @@ class PolicyBook:
             # Another event or an unchanged counter does not end a streak. A reading that is back to normal
             # does, if the streak consists only of readings of that kind.
             streak = self.streaks.get(key)
-            if streak is not None and streak.kind == signal.kind and _stands(signal):
+            if streak is not None and streak.kind == signal.kind and _is_gauge(signal):
                 del self.streaks[key]
             return False
         if rule.windows == 1 and rule.times == 1:
             return True
         streak = self.streaks.get(key)
         # A source that is polled less than once per window does not break the streak.
-        stood = streak is not None and _stands(signal) and now_s < streak.last_s + STANDS_S
-        if streak is None or (now_s >= streak.began_s + 2 * rule.window_s and not stood):
+        still_valid = streak is not None and _is_gauge(signal) and now_s < streak.last_s + READING_VALID_S
+        if streak is None or (now_s >= streak.began_s + 2 * rule.window_s and not still_valid):
             streak = _Streak(began_s=now_s, kind=signal.kind)
         elif now_s >= streak.began_s + rule.window_s:
             full = streak.windows if streak.count >= rule.times else 0
@@ -141,12 +145,12 @@ class PolicyBook:
             streak.kind = ""
         if streak.count == rule.times:
             streak.windows += 1
-        remember(self.streaks, key, streak)
+        insert_bounded(self.streaks, key, streak)
         return streak.count >= rule.times and streak.windows >= rule.windows
 
     def _decide(self, rule: Rule, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
         place: Place = (signal.node, signal.slot)
-        if now_s < self.quiet_until_s.get((rule.name, place), now_s):
+        if now_s < self.cooldown_until_s.get((rule.name, place), now_s):
             return None  # in cooldown
         why = f" ({rule.why})" if rule.why else ""
         reason = f"{rule.name}: {describe(signal)}{why}"
@@ -172,7 +176,7 @@ class PolicyBook:
                 ranks = staying
             case _:
                 pass
-        failed = self._not_cured(rule, ranks, place, now_s)
+        failed = self._unimproved_rank(rule, ranks, place, now_s)
         if failed is not None:
             refused = (
                 f"migrating rank {failed} did not help, so the cause is its data or pipeline stage, "
@@ -193,28 +197,28 @@ class PolicyBook:
     def settle(self, decision: Decision, now_s: float) -> None:
         """Start the cooldown and charge the budget. A rejected action is free and is reconsidered soon."""
         rule, place = decision.rule, (decision.signal.node, decision.signal.slot)
-        self.quiet(rule, place, now_s, decision.refused if decision.uncured is None else "")
+        self.start_cooldown(rule, place, now_s, decision.refused if decision.uncured is None else "")
         if not decision.refused:
-            self.spend(rule, decision.ranks, place, now_s)
+            self.charge(rule, decision.ranks, place, now_s)
 
     def _refusal(self, rule: Rule, action: Act, ranks: tuple[int, ...], now_s: float) -> str:
         """Return which cooldown or budget forbids the action, or ""."""
-        if action not in SPENDING:
+        if action not in BUDGETED_ACTIONS:
             return ""
-        resting = [r for r in ranks if now_s < self.quiet_until_s.get((rule.name, r), now_s)]
-        if resting and action is not Act.REBUILD:
-            return f"rank {resting[0]} was migrated by this rule less than {rule.cooldown_s:.0f} s ago"
+        cooling_down = [r for r in ranks if now_s < self.cooldown_until_s.get((rule.name, r), now_s)]
+        if cooling_down and action is not Act.REBUILD:
+            return f"rank {cooling_down[0]} was migrated by this rule less than {rule.cooldown_s:.0f} s ago"
         self.spent = deque((at_s, rank) for at_s, rank in self.spent if at_s > now_s - HOUR_S)
-        most = self.policy.moves_per_rank_per_hour
-        often = [r for r in ranks if sum(rank == r for _, rank in self.spent) >= most]
-        if often:
-            return f"rank {often[0]} has reached its limit of {most} migrations per hour"
+        limit = self.policy.moves_per_rank_per_hour
+        frequent = [r for r in ranks if sum(rank == r for _, rank in self.spent) >= limit]
+        if frequent:
+            return f"rank {frequent[0]} has reached its limit of {limit} migrations per hour"
         budget = self.policy.spares_per_hour
         if len(self.spent) + len(ranks) > budget:
             return f"{len(self.spent)} of {budget} spares per hour are used, and {len(ranks)} more are needed"
         return ""
 
-    def _not_cured(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> int | None:
+    def _unimproved_rank(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> int | None:
         """Return a rank that shows the same signal after being migrated, if any."""
         for rank in ranks:
             if (rule.name, rank) in self.uncured:
@@ -222,48 +226,48 @@ class PolicyBook:
             at_s, before = self.moved.get((rule.name, rank), (now_s, place))
             if rule.cure_s and before != place and now_s < at_s + rule.cure_s:
                 self.uncured.add((rule.name, rank))
-                self.innocent.append(before)
+                self.exonerated.append(before)
                 return rank
         return None
 
-    def quiet(self, rule: Rule, place: Place, now_s: float, refused: str) -> None:
+    def start_cooldown(self, rule: Rule, place: Place, now_s: float, refused: str) -> None:
         """Start the rule's cooldown for a place."""
         rest_s = min(rule.cooldown_s, RETRY_S) if refused else rule.cooldown_s
-        remember(self.quiet_until_s, (rule.name, place), now_s + rest_s)
+        insert_bounded(self.cooldown_until_s, (rule.name, place), now_s + rest_s)
 
-    def spend(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> None:
+    def charge(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> None:
         """Charge the budgets for ranks that a rule moves."""
         for rank in ranks:
             self.spent.append((now_s, rank))
             self.moved[(rule.name, rank)] = (now_s, place)
-            remember(self.quiet_until_s, (rule.name, rank), now_s + rule.cooldown_s)
+            insert_bounded(self.cooldown_until_s, (rule.name, rank), now_s + rule.cooldown_s)
 
-    def recall(self, now_s: float) -> None:
+    def restore(self, now_s: float) -> None:
         """Apply an earlier controller's decisions. Future timestamps, from a reset clock, count as now."""
         rules = {rule.name: rule for rule in self.policy.rules}
-        for body in self.recalled:
+        for body in self.restored:
             rule = rules.get(str(body["rule"]))
             if rule is None:
                 continue
             place: Place = (str(body["node"]), body["slot"])
             at_s = min(float(body["at_s"]), now_s)
-            self.quiet(rule, place, at_s, body["refused"] if body["uncured"] is None else "")
+            self.start_cooldown(rule, place, at_s, body["refused"] if body["uncured"] is None else "")
             if body["uncured"] is not None:
                 self.uncured.add((rule.name, int(body["uncured"])))
             if not body["refused"]:
-                self.spend(rule, tuple(int(rank) for rank in body["ranks"]), place, at_s)
-        self.recalled.clear()
+                self.charge(rule, tuple(int(rank) for rank in body["ranks"]), place, at_s)
+        self.restored.clear()
 
 
-def remember(book: dict[K, V], key: K, value: V) -> None:
-    """Insert an entry, and drop the oldest one if there are more than MOST_KEPT."""
-    book.pop(key, None)
-    book[key] = value
-    if len(book) > MOST_KEPT:
-        del book[next(iter(book))]
+def insert_bounded(entries: dict[K, V], key: K, value: V) -> None:
+    """Insert an entry, and drop the oldest one if there are more than MAX_ENTRIES."""
+    entries.pop(key, None)
+    entries[key] = value
+    if len(entries) > MAX_ENTRIES:
+        del entries[next(iter(entries))]
 
 
-def _stands(signal: SignalSeen) -> bool:
+def _is_gauge(signal: SignalSeen) -> bool:
     """Return whether the signal is a gauge reading, as opposed to an event or a counter."""
     return signal.value is not None and not signal.counter
 

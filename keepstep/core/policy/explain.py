@@ -38,10 +38,10 @@ def judged_above(policy: Policy) -> dict[str, float]:
 def decided(body: Mapping[str, Any]) -> str:
     """Describe a decision from its ledger entry."""
     ranks = body["ranks"]
-    whom = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
+    subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
     if body["refused"]:
-        return f"cannot {body['action']}{whom}: {body['refused']}"
-    return f"{'would ' if body['dry_run'] else ''}{body['action']}{whom} ({body['rule']})"
+        return f"cannot {body['action']}{subject}: {body['refused']}"
+    return f"{'would ' if body['dry_run'] else ''}{body['action']}{subject} ({body['rule']})"
 
 
 def _matching(policy: Policy, signal: SignalSeen) -> list[Rule]:
@@ -50,6 +50,6 @@ def _matching(policy: Policy, signal: SignalSeen) -> list[Rule]:
 
 
 def _how_long(rule: Rule) -> str:
-    often = f"{rule.times} times in " if rule.times > 1 else ""
-    windows = f"each of {rule.windows} windows of " if often else f"{rule.windows} windows of "
-    return f"{often}{windows if rule.windows > 1 else ''}{rule.window_s:g} s"
+    frequent = f"{rule.times} times in " if rule.times > 1 else ""
+    windows = f"each of {rule.windows} windows of " if frequent else f"{rule.windows} windows of "
+    return f"{frequent}{windows if rule.windows > 1 else ''}{rule.window_s:g} s"

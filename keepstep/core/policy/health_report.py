@@ -28,7 +28,7 @@ def reported(body: Any, *, node: str) -> SignalSeen:
     severity = body.get("severity", "warn")
     if severity not in SEVERITIES:
         raise ValueError(f"severity must be {', '.join(SEVERITIES)}, not {str(severity)[:MAX_NAME]!r}")
-    gpu = _whole(body.get("gpu"), "gpu", 0, MAX_GPU)
+    gpu = _integer(body.get("gpu"), "gpu", 0, MAX_GPU)
     device = "" if body.get("device") is None else _line(body["device"], "device", MAX_NAME)
     detail = "" if body.get("detail") in (None, "") else _line(body["detail"], "detail", MAX_DETAIL)
     return SignalSeen(
@@ -40,7 +40,7 @@ def reported(body: Any, *, node: str) -> SignalSeen:
         device=device or ("" if gpu is None else f"gpu{gpu}"),
         value=_number(body.get("value"), "value"),
         limit=_number(body.get("limit"), "limit"),
-        code=_whole(body.get("code"), "code", -(1 << 31), 1 << 31),
+        code=_integer(body.get("code"), "code", -(1 << 31), 1 << 31),
         detail=detail,
     )
 
@@ -51,17 +51,17 @@ def posted(signal: SignalSeen) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value not in (None, "")}
 
 
-def _line(value: Any, name: str, most: int) -> str:
-    if not isinstance(value, str) or not 0 < len(value) <= most or not value.isprintable():
-        raise ValueError(f"{name} must be a line of 1 to {most} characters")
+def _line(value: Any, name: str, limit: int) -> str:
+    if not isinstance(value, str) or not 0 < len(value) <= limit or not value.isprintable():
+        raise ValueError(f"{name} must be a line of 1 to {limit} characters")
     return value
 
 
-def _whole(value: Any, name: str, least: int, most: int) -> int | None:
+def _integer(value: Any, name: str, minimum: int, limit: int) -> int | None:
     if value is None:
         return None
-    if type(value) is not int or not least <= value <= most:
-        raise ValueError(f"{name} must be a whole number between {least} and {most}")
+    if type(value) is not int or not minimum <= value <= limit:
+        raise ValueError(f"{name} must be a whole number between {minimum} and {limit}")
     return value
 
 

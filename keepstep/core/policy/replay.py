@@ -17,7 +17,7 @@ def replay(
     policy: Policy, signals: Iterable[tuple[float, SignalSeen, int | None]]
 ) -> Iterator[tuple[float, Decision]]:
     """Yield (time, decision) pairs. `signals` holds (time in seconds, signal, rank or None if not recorded)."""
-    book = PolicyBook(policy)
+    engine = PolicyBook(policy)
     places: dict[int, tuple[str, int]] = {}  # rank -> node, slot
     seen: set[tuple[str, int]] = set()
     for at_s, signal, named in signals:
@@ -31,10 +31,10 @@ def replay(
             seen.add(here)
         on_node = tuple(sorted(rank for rank, (node, _) in places.items() if node == signal.node))
         ranks = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = book.judge(signal, Whereabouts(ranks=ranks, node_ranks=on_node), at_s)
+        decision = engine.judge(signal, Whereabouts(ranks=ranks, node_ranks=on_node), at_s)
         if decision is None:
             continue
-        book.settle(decision, at_s)
+        engine.settle(decision, at_s)
         yield at_s, decision
         if not decision.refused:
             for rank in decision.ranks:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from keepstep.core.events import SEVERITIES, SignalSeen
 
 ANY = "*"
-KEEP_OUT = ("none", "slot", "node")
+QUARANTINE_SCOPES = ("none", "slot", "node")
 
 
 class Act(enum.StrEnum):
@@ -63,8 +63,10 @@ class Rule:
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES:
             raise ValueError(f"severity must be one of {', '.join(SEVERITIES)}, not {self.severity!r}")
-        if self.quarantine not in KEEP_OUT:
-            raise ValueError(f"quarantine must be one of {', '.join(KEEP_OUT)}, not {self.quarantine!r}")
+        if self.quarantine not in QUARANTINE_SCOPES:
+            raise ValueError(
+                f"quarantine must be one of {', '.join(QUARANTINE_SCOPES)}, not {self.quarantine!r}"
+            )
         for name in ("times", "windows"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
@@ -124,7 +126,7 @@ def _xid(name: str, codes: tuple[int, ...], action: Act, quarantine: str, why: s
     )
 
 
-def _lasting(name: str, source: str, kind: str, why: str, **more: float | bool | str) -> Rule:
+def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool | str) -> Rule:
     """Return a rule that migrates a rank once a soft signal has lasted two windows."""
     return Rule(
         name=name,
@@ -220,14 +222,14 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         why="a site health check reported a critical problem",
     ),
     # Soft signals must persist.
-    _lasting("row-remap-pending", ANY, "row_remap_pending", "the GPU needs a reset", above=0.0),
-    _lasting(
+    _sustained("row-remap-pending", ANY, "row_remap_pending", "the GPU needs a reset", above=0.0),
+    _sustained(
         "temperature", ANY, "temperature", "the temperature has reached the device's limit", over_limit=True
     ),
-    _lasting("sram-errors", ANY, "ecc_sram_threshold", "too many errors in SRAM", above=0.0),
-    _lasting("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
-    _lasting("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
-    _lasting(
+    _sustained("sram-errors", ANY, "ecc_sram_threshold", "too many errors in SRAM", above=0.0),
+    _sustained("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
+    _sustained("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
+    _sustained(
         "slow-rank",
         "straggler",
         "slow_rank",

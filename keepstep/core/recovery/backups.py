@@ -9,29 +9,29 @@ from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.state.job_state import JobState
 
 
-def keeper_missed(state: JobState, event: BackupMissed) -> None:
+def backup_missed(state: JobState, event: BackupMissed) -> None:
     """Record that a rank committed a step without an acknowledgement from its backup node."""
-    if not state.is_member(event.worker) or event.worker in state.unkept:
+    if not state.is_member(event.worker) or event.worker in state.missing_backups:
         return
-    begins = not unkept_ranks(state)
-    state.unkept[event.worker] = event.reason
+    begins = not ranks_without_backup(state)
+    state.missing_backups[event.worker] = event.reason
     if begins:
-        state.say(
+        state.log(
             f"the per-rank state of {state.name(event.worker)} has no backup ({event.reason}): "
             "training continues, but recovery from losing its node would not be bit-exact",
             "warning",
         )
 
 
-def keeper_regained(state: JobState, event: BackupRegained) -> None:
+def backup_regained(state: JobState, event: BackupRegained) -> None:
     """Record that a worker's backups are acknowledged again."""
-    if state.unkept.pop(event.worker, None) is not None and not unkept_ranks(state):
-        state.say("the per-rank state of all ranks is backed up again")
+    if state.missing_backups.pop(event.worker, None) is not None and not ranks_without_backup(state):
+        state.log("the per-rank state of all ranks is backed up again")
 
 
-def unkept_ranks(state: JobState) -> list[int]:
+def ranks_without_backup(state: JobState) -> list[int]:
     """Return the ranks whose newest state records no backup node has acknowledged."""
     newest = state.newest
-    if newest is None or not state.unkept:
+    if newest is None or not state.missing_backups:
         return []
-    return [rank for rank, worker in enumerate(newest.ranks) if worker in state.unkept]
+    return [rank for rank, worker in enumerate(newest.ranks) if worker in state.missing_backups]

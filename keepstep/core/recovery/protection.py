@@ -38,16 +38,16 @@ def protection(state: JobState) -> Protection:
         return Protection(on=False, reason="observe mode: failures are recorded but not recovered")
     if state.members.launch.ranks and not state.members.launch.init_called and not state.generations:
         return Protection(on=False, reason="the script has not called keepstep.init()")
-    if state.twins_differ:
-        return Protection(on=False, reason=state.twins_differ)
+    if state.divergence:
+        return Protection(on=False, reason=state.divergence)
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
         return Protection(on=False, reason=why)
     newest = None if state.restarting else state.newest
     failing = {
-        state.places[worker]: reason
+        state.member_ranks[worker]: reason
         for worker, reasons in state.self_checks.items()
         for reason in list(reasons.values())[:1]
-        if newest is not None and worker in state.places
+        if newest is not None and worker in state.member_ranks
     }
     if not failing:
         return Protection(on=True)
@@ -68,7 +68,7 @@ def count_lost_steps(state: JobState) -> None:
     """Charge the open incident with all updates so far: the job restarts or ends."""
     if state.incident is not None:
         workers = state.members.workers
-        steps = (workers[number].step for number in state.places if number in workers)
+        steps = (workers[number].step for number in state.member_ranks if number in workers)
         state.incident.steps_lost = max(state.incident.steps_lost, state.published, *steps)
 
 
@@ -107,7 +107,7 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     if not announced:
         name = state.name(event.worker)
         consequence = _CONSEQUENCES.get(event.check, "its failure would end the job")
-        state.say(
+        state.log(
             f"protection off: {name}: {event.reason.rstrip('.')}. Training continues; {consequence}", "error"
         )
 
@@ -123,7 +123,7 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     still = protection(state)
     outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
     what = "run.steps() has started" if event.check == LOOP else f"its {event.check} check passes again"
-    state.say(f"{state.name(event.worker)}: {what}; {outcome}")
+    state.log(f"{state.name(event.worker)}: {what}; {outcome}")
 
 
 def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
@@ -143,11 +143,11 @@ def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
         f"replicated"
     )
     body = {"about": "fingerprint", "text": text, "step": event.step, "ranks": [other.rank, event.rank]}
-    state.say(text, "error")
+    state.log(text, "error")
     state.persist("note", body)
-    if not state.twins_differ and not state.config.observe:
-        state.say("protection off: a replacement could copy corrupted state. Training continues", "error")
-    state.twins_differ = state.twins_differ or text
+    if not state.divergence and not state.config.observe:
+        state.log("protection off: a replacement could copy corrupted state. Training continues", "error")
+    state.divergence = state.divergence or text
 
 
 def _note(state: JobState, worker: int, check: str, reason: str) -> None:

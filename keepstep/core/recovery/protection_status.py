@@ -14,30 +14,30 @@ def publish_protection(state: JobState) -> None:
     if state.over is not None or state.finishing or state.ending or state.stopping:
         return
     protected = state.restarting or _is_protected(state)
-    if protected != (state.telling.protected is not False):
-        state.telling.protected = protected
+    if protected != (state.broadcast.protected is not False):
+        state.broadcast.protected = protected
         state.actions.append(SetProtected(protected=protected))
 
 
 def _is_protected(state: JobState) -> bool:
-    if state.twins_differ:
+    if state.divergence:
         return False
-    if any(failing and worker in state.places for worker, failing in state.self_checks.items()):
+    if any(failing and worker in state.member_ranks for worker, failing in state.self_checks.items()):
         return False
     return _every_shard_has_replica(state) and _can_get_replacement(state)
 
 
 def _every_shard_has_replica(state: JobState) -> bool:
     """Return True until all ranks have described their state. Cached, because this runs after every event."""
-    telling = state.telling
+    broadcast = state.broadcast
     if len(state.shards) < state.config.world_size:
-        telling.replicated = None
+        broadcast.replicated = None
         return True
-    if telling.replicated is None:
-        telling.replicated = min(Counter(state.shards.values()).values()) > 1
-    return telling.replicated
+    if broadcast.replicated is None:
+        broadcast.replicated = min(Counter(state.shards.values()).values()) > 1
+    return broadcast.replicated
 
 
 def _can_get_replacement(state: JobState) -> bool:
     config = state.config
-    return config.spares > 0 or may_start_worker(state) or state.members.useful_count() > config.world_size
+    return config.spares > 0 or may_start_worker(state) or state.members.active_count() > config.world_size

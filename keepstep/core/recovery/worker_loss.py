@@ -13,13 +13,13 @@ from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
-    ended_rehearsing,
-    ended_unfit,
+    exited_after_failed_test,
+    exited_during_warmup,
     rank_was_read,
-    rehearsal_failed,
+    warmup_failed,
 )
-from keepstep.core.state.job_state import Complaint, Ending, JobState
-from keepstep.core.state.membership import Standing, Worker
+from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
+from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_USAGE
 
 
@@ -35,69 +35,69 @@ def process_lost(
     gone: bool = True,
 ) -> None:
     """Handle a worker's exit according to its role. Its slot stays occupied until `gone` is True."""
-    before, refusal = worker.standing, state.own_ends.pop(worker.number, None)
-    worker.standing, worker.status = Standing.EXITED if gone else Standing.ENDING, status
+    before, refusal = worker.stage, state.announced_exits.pop(worker.number, None)
+    worker.stage, worker.status = WorkerStage.EXITED if gone else WorkerStage.ENDING, status
     if state.stopping is not None or state.ending is not None or state.finishing:
         return
-    if before in (Standing.ENDING, Standing.PLAYING) and not state.is_member(worker.number):
+    if before in (WorkerStage.ENDING, WorkerStage.RUNNING) and not state.is_member(worker.number):
         if not state.restarting:
             refill_later(state, now_s)
-    elif before is Standing.ENDING:
+    elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
         if refusal is not None and status is not None and status >= 0:
-            _ended_itself(state, worker, status, refusal, now_s)
+            _script_exited(state, worker, status, refusal, now_s)
         elif status == EXIT_PEER_LOST and state.config.observe:
-            _unwound(state, worker, now_s)
+            _exited_after_peer_loss(state, worker, now_s)
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
         elif not worker.finished:
-            state.say(f"{state.name(worker.number)} exited early with status 0", "warning")
+            state.log(f"{state.name(worker.number)} exited early with status 0", "warning")
     else:
         _spare_lost(state, worker, before, status, text, now_s)
 
 
-def _ended_itself(state: JobState, worker: Worker, status: int, refusal: str, now_s: float) -> None:
+def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, now_s: float) -> None:
     """Handle a deliberate exit. A non-zero status ends the job; status 0 does if the other ranks exit too."""
     name = state.name(worker.number)
     if status:
         reason = f"the script exited with code {status} in {name} at step {worker.step}"
         until_s = now_s + state.config.exit_wait_s
-        state.ending = Ending(exit_code=status, reason=reason, until_s=until_s, by="script")
+        state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="script")
     elif refusal:
         state.end(EXIT_USAGE, refusal, now_s, by="usage")
     else:
-        state.say(f"{name} exited early with status 0", "warning")
-        if state.complaint is not None:
-            state.complaint.until_s = now_s + state.config.complaint_grace_s
+        state.log(f"{name} exited early with status 0", "warning")
+        if state.failure_report is not None:
+            state.failure_report.until_s = now_s + state.config.report_grace_s
 
 
-def complaint_wait_s(state: JobState) -> float:
+def report_wait_s(state: JobState) -> float:
     """Return how long to wait for a death or an announced exit that would explain a failure report."""
-    return state.config.exit_wait_s if state.own_ends else state.config.complaint_grace_s
+    return state.config.exit_wait_s if state.announced_exits else state.config.report_grace_s
 
 
-def _unwound(state: JobState, worker: Worker, now_s: float) -> None:
+def _exited_after_peer_loss(state: JobState, worker: Worker, now_s: float) -> None:
     """Handle a worker that exited because its collectives failed, which means another worker is the cause."""
-    state.say(f"{state.name(worker.number)} exited because its collectives failed", "warning")
-    if state.complaint is None:
-        until_s = now_s + complaint_wait_s(state)
+    state.log(f"{state.name(worker.number)} exited because its collectives failed", "warning")
+    if state.failure_report is None:
+        until_s = now_s + report_wait_s(state)
         reason = "it exited because its collectives failed"
-        state.complaint = Complaint(
+        state.failure_report = FailureReport(
             worker=worker.number, reason=reason, failed_s=now_s, seen_s=now_s, until_s=until_s
         )
 
 
 def _spare_lost(
-    state: JobState, worker: Worker, before: Standing, status: int | None, text: str, now_s: float
+    state: JobState, worker: Worker, before: WorkerStage, status: int | None, text: str, now_s: float
 ) -> None:
     who = f"worker {worker.number} (slot {worker.slot} of {worker.node})"
     log = f"logs/worker-{worker.number}.stderr in the run directory"
-    if before is Standing.STARTING and ended_unfit(worker):
-        state.say(f"spare {who} failed its self-test and exited: see {log}", "warning")
+    if before is WorkerStage.STARTING and exited_after_failed_test(worker):
+        state.log(f"spare {who} failed its self-test and exited: see {log}", "warning")
         refill_later(state, now_s)
         return
-    if before is Standing.PARKED and status == EXIT_RANK_READ:
+    if before is WorkerStage.IDLE and status == EXIT_RANK_READ:
         rank_was_read(state)
         refill_later(state, now_s)
         return
@@ -105,7 +105,7 @@ def _spare_lost(
         state.members.launch.exited_without_init = True
     if runs_unprotected(state):
         return  # see `first_start.supervise`
-    if before is Standing.STARTING:
+    if before is WorkerStage.STARTING:
         state.start_failures += 1
         code = exit_code_of(status)
         first = not state.generations
@@ -124,11 +124,11 @@ def _spare_lost(
         elif state.restarting and state.start_failures >= state.config.start_failure_limit:
             reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
             state.end(code or 1, reason, now_s)
-    elif ended_rehearsing(worker):
-        rehearsal_failed(state)
+    elif exited_during_warmup(worker):
+        warmup_failed(state)
     if state.over is None:
-        what = "while starting" if before is Standing.STARTING else "while idle"
-        state.say(f"spare worker {worker.number} {text} {what}; no rank is affected", "warning")
+        what = "while starting" if before is WorkerStage.STARTING else "while idle"
+        state.log(f"spare worker {worker.number} {text} {what}; no rank is affected", "warning")
         refill_later(state, now_s)
 
 
@@ -149,19 +149,19 @@ def member_lost(
     rank = newest.rank_of(worker.number)
     assert rank is not None
     reason = f"{state.name(worker.number)} {text} at step {worker.step} (generation {newest.number})"
-    if first_evidence_s is None and state.complaint is not None:
-        first_evidence_s = state.complaint.failed_s
+    if first_evidence_s is None and state.failure_report is not None:
+        first_evidence_s = state.failure_report.failed_s
     lost_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
     victim = victim_of(state, worker, cause, reason, lost_s)
-    state.say(reason, "error")
+    state.log(reason, "error")
     state.open_incident(cause, reason, now_s, first_evidence_s, victim)
     state.last_exit_code = exit_code_of(worker.status) or 1
     if state.gather_until_s is None:
         state.gather_until_s = now_s + state.config.gather_s
-    _note_repetition(state, rank, worker, kind or text, cause, reason, now_s)
+    _count_repeated_failure(state, rank, worker, kind or text, cause, reason, now_s)
 
 
-def _note_repetition(
+def _count_repeated_failure(
     state: JobState, rank: int, worker: Worker, kind: str, cause: str, reason: str, now_s: float
 ) -> None:
     """End the job if the same failure keeps recurring at the same step, which indicates a script bug."""
@@ -179,7 +179,7 @@ def _note_repetition(
         )
 
 
-def is_waited_for(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
+def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
     """Return whether to spare a stopped worker that holds a shard's last copy, for up to `spare_timeout_s`.
 
     Its agent repeats the report, so the decision is made again periodically.
@@ -195,7 +195,7 @@ def is_waited_for(state: JobState, event: WorkerSuspected, now_s: float) -> bool
         state.awaited.add(event.worker)
         worker = state.members.workers[event.worker]
         process = f" (kill -CONT {worker.pid} on {worker.node})" if worker.pid else f" (on {worker.node})"
-        state.say(
+        state.log(
             f"{state.name(event.worker)} is stopped and holds the only copy of its state: waiting for "
             f"it to continue{process}, for at most {limit_s:.0f} s",
             "warning",
@@ -208,12 +208,14 @@ def _holds_the_last_copy(state: JobState, number: int) -> bool:
     rank = state.rank_of(number)
     if state.newest is None or rank is None or rank not in state.shards or not _has_state(state, number):
         return False
-    newest, ranks = state.newest, [rank, *state.twins_of(rank)]
-    twins = [newest.ranks[twin] for twin in ranks[1:]]
-    twins += [newest.donors[twin] for twin in ranks if twin in newest.donors]  # migration sources
+    newest, ranks = state.newest, [rank, *state.replicas_of(rank)]
+    replica_ranks = [newest.ranks[replica] for replica in ranks[1:]]
+    replica_ranks += [
+        newest.donors[replica] for replica in ranks if replica in newest.donors
+    ]  # migration sources
     return not any(
-        twin not in state.awaited and state.members.workers[twin].useful and _has_state(state, twin)
-        for twin in twins
+        replica not in state.awaited and state.members.workers[replica].active and _has_state(state, replica)
+        for replica in replica_ranks
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from keepstep.core.events import KeepPerRank, RecoveryInexact, ReplicaChecked, ReplicaEvent, SourcesDiverged
-from keepstep.core.job.progress import counts, learn_published
+from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.recovery.protection import unprotected
 from keepstep.core.recovery.worker_loss import member_lost
 from keepstep.core.replicas.comparison import Kind, compare, decode_all, list_names
@@ -32,13 +32,17 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
             _diverged(state, event.step, event.names, event.sources, event.outvoted, now_s)
         case RecoveryInexact():
             incident, reason = state.incident, f"rank {state.rank_of(event.worker)}: {event.reason}"
-            if incident and counts(state, event.worker, event.generation) and not incident.inexact_reason:
+            if (
+                incident
+                and is_current_report(state, event.worker, event.generation)
+                and not incident.inexact_reason
+            ):
                 incident.mark_inexact(reason)
-                state.say(f"incident {incident.number} is not verified as bit-exact: {reason}", "warning")
+                state.log(f"incident {incident.number} is not verified as bit-exact: {reason}", "warning")
 
 
 def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> None:
-    shard = state.shards.get(state.places[event.worker])
+    shard = state.shards.get(state.member_ranks[event.worker])
     if shard is None or len(state.shards) < state.config.world_size:
         return
     size = len(state.ranks_with_shard(shard))
@@ -50,7 +54,7 @@ def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> No
     try:
         tables = decode_all(encoded)
     except WireError as error:
-        state.say(f"replicas could not be compared after step {event.step}: {error}", "warning")
+        state.log(f"replicas could not be compared after step {event.step}: {error}", "warning")
         return
     result = compare(tables)
     for worker, table in tables.items():
@@ -58,7 +62,7 @@ def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> No
         if names:
             state.actions.append(KeepPerRank(worker=worker, names=tuple(names)))
     if result.corrupted:
-        learn_published(state, event.worker, event.step - 1)
+        advance_published(state, event.worker, event.step - 1)
         _diverged(state, event.step, result.corrupted, tuple(tables), result.outvoted, now_s)
 
 
@@ -70,21 +74,21 @@ def _diverged(
     outvoted: Sequence[int],
     now_s: float,
 ) -> None:
-    if state.twins_differ:
+    if state.divergence:
         return  # copies made since then would fake a majority
-    victims = [one for one in outvoted if state.is_member(one) and state.members.workers[one].useful]
+    victims = [one for one in outvoted if state.is_member(one) and state.members.workers[one].active]
     if outvoted and not victims:
         return
     what, ranks = list_names(names), _ranks(state, victims or compared)
     if obstacle := _why_not_rebuild(state, step, victims):
-        state.twins_differ = text = (
+        state.divergence = text = (
             f"replicas differ in {what} after step {step} (ranks {numbers(ranks)}): silent data corruption, or "
             f"the script updates them differently on each rank; {obstacle}"
         )
         state.replicas.mark_differing(ranks)
         state.persist("note", {"about": ABOUT, **state.replicas.body()})
         state.persist("note", {"about": "fingerprint", "text": text, "step": step, "ranks": ranks})
-        state.say(f"protection off: {text}. Training continues", "error")
+        state.log(f"protection off: {text}. Training continues", "error")
         return
     state.persist("note", {"about": "corruption", "names": what, "step": step, "ranks": ranks})
     state.comparisons.rebuilt.update(dict.fromkeys(ranks, step))
@@ -109,4 +113,4 @@ def _why_not_rebuild(state: JobState, step: int, victims: Sequence[int]) -> str:
 
 
 def _ranks(state: JobState, workers: Iterable[int]) -> list[int]:
-    return sorted({state.places[worker] for worker in workers if worker in state.places})
+    return sorted({state.member_ranks[worker] for worker in workers if worker in state.member_ranks})

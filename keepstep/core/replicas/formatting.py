@@ -18,9 +18,9 @@ def size(count: int) -> str:
     return f"{count} B" if unit == 0 else f"{value:.3g} {_UNITS[unit]}"
 
 
-def counted(count: int, thing: str) -> str:
+def counted(count: int, noun: str) -> str:
     """Format a count with its noun: "1 spare", "2 spares"."""
-    return f"{count} {thing}{'s' * (count != 1)}"
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
@@ -31,9 +31,9 @@ def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
             runs[-1][1] = rank
         else:
             runs.append([rank, rank])
-    told = [str(first) if first == last else f"{first}-{last}" for first, last in runs[:most]]
+    ranges = [str(first) if first == last else f"{first}-{last}" for first, last in runs[:most]]
     left = sum(last - first + 1 for first, last in runs[most:])
-    return ", ".join(told) + (f" and {left} {rest}" if left else "")
+    return ", ".join(ranges) + (f" and {left} {rest}" if left else "")
 
 
 def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:

@@ -23,7 +23,7 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
     if not state.replicas.describe(event):
         return False
     state.persist("note", {"about": ABOUT, **state.replicas.body()})
-    say_replicas(state)
+    log_replicas(state)
     return True
 
 
@@ -33,11 +33,11 @@ def fingerprint_seen(state: JobState, event: FingerprintTaken) -> None:
         state.replicas.fingerprint(event)
 
 
-def say_replicas(state: JobState) -> None:
+def log_replicas(state: JobState) -> None:
     """Log the table's summary, unless the table is incomplete or the job is restarting."""
     if state.replicas.complete and not state.restarting:
         text, level = replica_line(state.replicas.table(holders(state)))
-        state.say(text, level)
+        state.log(text, level)
 
 
 def holders(state: JobState) -> dict[int, Holder]:
@@ -45,11 +45,11 @@ def holders(state: JobState) -> dict[int, Holder]:
     if state.restarting or state.newest is None:
         return {}
     incident, found = state.incident, {}
-    coming = {} if incident is None else incident.replacements
+    replacements = {} if incident is None else incident.replacements
     for rank, number in enumerate(state.newest.ranks):
         worker = state.members.workers.get(number)
-        arrives = coming.get(rank) == number and number not in state.resumed
-        if worker is not None and (worker.useful or worker.finished) and not arrives:
+        receiving = replacements.get(rank) == number and number not in state.resumed
+        if worker is not None and (worker.active or worker.finished) and not receiving:
             found[rank] = Holder(number, worker.node, _rack(state, worker.node))
     return found
 
@@ -65,13 +65,15 @@ def replicas(state: JobState) -> dict[str, Any]:
     return answer(state.replicas, holders(state), generation)
 
 
-def answer(book: ReplicaBook, held_by: Mapping[int, Holder], generation: int | None) -> dict[str, Any]:
+def answer(
+    replica_table: ReplicaBook, held_by: Mapping[int, Holder], generation: int | None
+) -> dict[str, Any]:
     """Return the table with its summary line, which reports progress while the table is incomplete."""
-    table = book.table(held_by)
+    table = replica_table.table(held_by)
     line = (
         replica_line(table)[0]
-        if book.complete
-        else f"not known yet: {table['described_ranks']} of {book.world_size} ranks have made two updates"
+        if replica_table.complete
+        else f"not known yet: {table['described_ranks']} of {replica_table.world_size} ranks have made two updates"
     )
     return {"generation": generation, "line": line, **table}
 
@@ -80,17 +82,17 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     """Return the table of a finished job's last generation from its ledger's (kind, body) pairs, oldest
     first.
     """
-    book, ranks, places, racks = ReplicaBook(0), [], {}, {}
+    replica_table, ranks, places, racks = ReplicaBook(0), [], {}, {}
     number: int | None = None
     for kind, body in entries:
         if kind == "job":
-            book = ReplicaBook(int(body["world_size"]))
+            replica_table = ReplicaBook(int(body["world_size"]))
         elif kind == "generation":
             number, ranks = int(body["number"]), [int(worker) for worker in body["ranks"]]
             if body["fresh"]:
-                book = ReplicaBook(book.world_size)
+                replica_table = ReplicaBook(replica_table.world_size)
         elif kind == "note" and body.get("about") == ABOUT:
-            book = ReplicaBook.load(body)
+            replica_table = ReplicaBook.load(body)
         elif kind == "note" and body.get("about") == "worker":
             places[int(body["worker"])] = str(body["node"])
         elif kind == "note" and body.get("about") == "node":
@@ -99,4 +101,4 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     for rank, worker in enumerate(ranks):
         node = places.get(worker, "")
         held_by[rank] = Holder(worker, node, racks.get(node, ""))
-    return answer(book, held_by, number)
+    return answer(replica_table, held_by, number)

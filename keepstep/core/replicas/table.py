@@ -17,10 +17,10 @@ from keepstep.core.types import StatePart
 PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
 PER_RANK = "per rank"  # state that differs by design and is saved in state records
 # Check results, which are stored in ledgers. A "twin" is a replica.
-VERIFIED, DIFFERS, UNCHECKED, ALONE = "verified", "differs", "not checked", "no twin"
-NAMED_HOLDINGS = 64  # tensor names are kept for this many distinct holdings
-MOST_NAMES = 32
-MOST_ROWS = 1024
+VERIFIED, DIFFERS, UNCHECKED, NO_REPLICA = "verified", "differs", "not checked", "no twin"
+MAX_NAMED_HOLDINGS = 64  # tensor names are kept for this many distinct holdings
+MAX_NAMES = 32
+MAX_ROWS = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class ReplicaBook:
             older.ranks.discard(rank)
         holding = self._holdings.get(key)
         if holding is None:
-            if len(self._holdings) >= NAMED_HOLDINGS:
+            if len(self._holdings) >= MAX_NAMED_HOLDINGS:
                 parts = tuple(_without_names(part) for part in parts)
             holding = self._holdings[key] = Holding(shard, place, parts)
         holding.ranks.add(rank)
@@ -120,7 +120,7 @@ class ReplicaBook:
                 seen = found.setdefault((part.part, part.identity), {})
                 seen.setdefault(digests.get(part.part, ""), []).append(rank)
         for key, by_digest in found.items():
-            self._checks[key] = _judged(by_digest)
+            self._checks[key] = _check_digests(by_digest)
         self._digests = {}
 
     # ---- serialization ---------------------------------------------------------------------------
@@ -132,8 +132,8 @@ class ReplicaBook:
             if holding.ranks:
                 parts = []
                 for part in holding.parts:
-                    word, odd = self._checks.get((part.part, part.identity), (UNCHECKED, ()))
-                    parts.append({**_part_body(part), "check": word, "differing": list(odd)})
+                    word, outliers = self._checks.get((part.part, part.identity), (UNCHECKED, ()))
+                    parts.append({**_part_body(part), "check": word, "differing": list(outliers)})
                 row = {"shard": holding.shard, "place": holding.place, "ranks": sorted(holding.ranks)}
                 holdings.append({**row, "parts": parts})
         return {"step": self.step, "world_size": self.world_size, "holdings": holdings}
@@ -141,18 +141,18 @@ class ReplicaBook:
     @classmethod
     def load(cls, body: Mapping[str, Any]) -> ReplicaBook:
         """Invert `body`. Raises KeyError, TypeError or ValueError for malformed input."""
-        book = cls(int(body["world_size"]))
-        book.step = int(body["step"])
+        replica_table = cls(int(body["world_size"]))
+        replica_table.step = int(body["step"])
         for row in body["holdings"]:
             parts = []
             for one in row["parts"]:
                 fields = {name: one[name] for name in _PART_FIELDS}
                 parts.append(StatePart(**fields))
                 checked = (str(one["check"]), tuple(int(rank) for rank in one["differing"]))
-                book._checks[(parts[-1].part, parts[-1].identity)] = checked
+                replica_table._checks[(parts[-1].part, parts[-1].identity)] = checked
             for rank in row["ranks"]:
-                book._put(int(rank), str(row["shard"]), str(row["place"]), parts)
-        return book
+                replica_table._put(int(rank), str(row["shard"]), str(row["place"]), parts)
+        return replica_table
 
     # ---- the table --------------------------------------------------------------------------------
 
@@ -175,14 +175,14 @@ class ReplicaBook:
             "nodes": len({holder.node for holder in holders.values()}),
             "racks": len({holder.rack for holder in holders.values() if holder.rack}),
             "parts": parts,
-            "shards": shards[:MOST_ROWS],
-            "shards_left_out": max(0, len(shards) - MOST_ROWS),
+            "shards": shards[:MAX_ROWS],
+            "shards_left_out": max(0, len(shards) - MAX_ROWS),
             "shard_count": len(shards),
             "least_copies": min((row["copies"] for row in shards), default=0),
             "least_nodes": min((len(row["nodes"]) for row in shards), default=0),
             "without_twin": sorted(rank for row in shards if row["copies"] < 2 for rank in row["ranks"]),
-            "alone": alone[:MOST_NAMES],
-            "alone_left_out": max(0, len(alone) - MOST_NAMES),
+            "alone": alone[:MAX_NAMES],
+            "alone_left_out": max(0, len(alone) - MAX_NAMES),
             "records": self._records(),
         }
 
@@ -203,7 +203,7 @@ class ReplicaBook:
             "workers": [holder.worker for holder in live],
             "nodes": sorted({holder.node for holder in live}),
             "racks": sorted({holder.rack for holder in live if holder.rack}),
-            "check": self._word(((part.part, part.identity) for part in parts.values()), len(ranks)),
+            "check": self._check_result(((part.part, part.identity) for part in parts.values()), len(ranks)),
         }
 
     def _part_rows(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
@@ -234,12 +234,12 @@ class ReplicaBook:
             "least_copies": min(copies),
             "most_copies": max(copies),
             "least_nodes": 1 if own else min(len({holder.node for holder in piece}) for piece in live),
-            "check": ALONE
+            "check": NO_REPLICA
             if own
-            else self._word(
+            else self._check_result(
                 ((name, identity) for identity in pieces), max(len(ranks) for _, ranks in pieces.values())
             ),
-            "differing_ranks": sorted(differing)[:MOST_NAMES],
+            "differing_ranks": sorted(differing)[:MAX_NAMES],
         }
 
     def _alone(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
@@ -268,25 +268,27 @@ class ReplicaBook:
         largest = max(own, key=lambda part: part.bytes, default=None)
         return {"tensors": largest.tensors if largest else 0, "bytes": largest.bytes if largest else 0}
 
-    def _word(self, keys: Iterable[tuple[str, str]], holders: int) -> str:
+    def _check_result(self, keys: Iterable[tuple[str, str]], holders: int) -> str:
         if holders < 2:
-            return ALONE
+            return NO_REPLICA
         words = {self._checks.get(key, (UNCHECKED, ()))[0] for key in keys}
         for word in (DIFFERS, UNCHECKED, VERIFIED):
             if word in words:
                 return word
-        return ALONE
+        return NO_REPLICA
 
 
-def _judged(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
+def _check_digests(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
     """Return the check result for one part's digests, and the ranks that differ from the largest group."""
     holders = sum(len(ranks) for ranks in by_digest.values())
-    told = {digest: ranks for digest, ranks in by_digest.items() if digest}
+    digests_seen = {digest: ranks for digest, ranks in by_digest.items() if digest}
     if holders < 2:
-        return ALONE, ()
-    if len(told) > 1:
-        most = max(told.values(), key=lambda ranks: (len(ranks), -min(ranks)))
-        return DIFFERS, tuple(sorted(r for ranks in told.values() if ranks is not most for r in ranks)[:8])
+        return NO_REPLICA, ()
+    if len(digests_seen) > 1:
+        most = max(digests_seen.values(), key=lambda ranks: (len(ranks), -min(ranks)))
+        return DIFFERS, tuple(
+            sorted(r for ranks in digests_seen.values() if ranks is not most for r in ranks)[:8]
+        )
     return (VERIFIED if not by_digest.get("") else UNCHECKED), ()
 
 

@@ -1,6 +1,6 @@
 """Run low-priority backfill jobs on idle slots, and evict them when a rank needs the slot.
 
-While training is healthy, `pursue_fill` starts queued jobs in priority order on slots without a rank. A spare
+While training is healthy, `advance_backfill` starts queued jobs in priority order on slots without a rank. A spare
 on such a slot cannot take a rank until `reclaim` has evicted the job (lowest priority and newest first) and
 the agent reports that its processes have exited. Evicted jobs are requeued.
 """
@@ -12,79 +12,79 @@ from collections.abc import Collection, Mapping
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded, BackfillRemoved
 from keepstep.core.process_status import say_status
-from keepstep.core.state.backfill import MOST_WAITING, FillJob, FillStage
+from keepstep.core.state.backfill import MAX_QUEUED, BackfillJob, BackfillStage
 from keepstep.core.state.job_state import JobState
 
 
-def fill_refusal(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
+def backfill_rejection(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
     """Return why a backfill request would be rejected, or None."""
     if state.over is not None or state.ending is not None or state.stopping is not None or state.finishing:
         return "the job is ending and no longer accepts backfill requests"
     if isinstance(event, BackfillAdded):
         if state.config.observe:
             return "backfill jobs cannot run in observe mode"
-        if len(state.fill.queued()) >= MOST_WAITING:
-            return f"the queue is full: {MOST_WAITING} backfill jobs are waiting"
+        if len(state.fill.queued()) >= MAX_QUEUED:
+            return f"the queue is full: {MAX_QUEUED} backfill jobs are waiting"
         return None
     job = state.fill.jobs.get(event.fill)
     if job is None:
         return f"there is no backfill job {event.fill}"
-    if job.removed or not (job.on_slot or job.stage is FillStage.QUEUED):
+    if job.removed or not (job.on_slot or job.stage is BackfillStage.QUEUED):
         return f"backfill job {event.fill} is already {'being removed' if job.on_slot else job.stage.value}"
     return None
 
 
-def fill_added(state: JobState, event: BackfillAdded) -> None:
-    if fill_refusal(state, event) is not None:
+def backfill_added(state: JobState, event: BackfillAdded) -> None:
+    if backfill_rejection(state, event) is not None:
         return
-    job = FillJob(
+    job = BackfillJob(
         number=state.fill.next_number,
         command=tuple(event.command),
         directory=event.directory,
         priority=event.priority,
         by=event.by,
     )
-    _note(state, job)
-    state.say(f"backfill job {job.number} is queued: {' '.join(job.command)[:200]}")
+    _persist(state, job)
+    state.log(f"backfill job {job.number} is queued: {' '.join(job.command)[:200]}")
 
 
-def fill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
-    if fill_refusal(state, event) is not None:
+def backfill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
+    if backfill_rejection(state, event) is not None:
         return
     job = state.fill.jobs[event.fill]
     job.removed = True
-    if job.stage is FillStage.QUEUED:
-        job.stage = FillStage.REMOVED
-        _note(state, job)
-        state.say(f"backfill job {job.number} was removed")
+    if job.stage is BackfillStage.QUEUED:
+        job.stage = BackfillStage.REMOVED
+        _persist(state, job)
+        state.log(f"backfill job {job.number} was removed")
     else:
         _evict(state, job, "it was removed", now_s)
 
 
-def fill_ended(state: JobState, event: BackfillEnded) -> None:
+def backfill_ended(state: JobState, event: BackfillEnded) -> None:
     """Handle the end of a run. An evicted job is requeued regardless of its exit status."""
     job = state.fill.jobs.get(event.fill)
     if job is None or not job.on_slot or job.runs != event.run:
         return  # a duplicate, or the run was lost with its node
     where = f"slot {job.slot} of {job.node}"
-    told_to_leave = job.stage is FillStage.LEAVING
+    was_evicted = job.stage is BackfillStage.LEAVING
     job.status, job.detail = event.status, event.detail
-    if told_to_leave and job.removed:
-        job.stage = FillStage.REMOVED
-    elif told_to_leave or (event.status is None and not event.detail):
-        job.stage = FillStage.QUEUED
-        job.evicted += told_to_leave
+    if was_evicted and job.removed:
+        job.stage = BackfillStage.REMOVED
+    elif was_evicted or (event.status is None and not event.detail):
+        job.stage = BackfillStage.QUEUED
+        job.evicted += was_evicted
     else:
-        job.stage = FillStage.DONE if event.status == 0 else FillStage.FAILED
-    _note(state, job)
+        job.stage = BackfillStage.DONE if event.status == 0 else BackfillStage.FAILED
+    _persist(state, job)
     how = event.detail or say_status(event.status)
-    left = f" within {event.waited_s:.2f} s" if told_to_leave else ""
-    after = ", requeued" if job.stage is FillStage.QUEUED else ""
-    level = "warning" if job.stage is FillStage.FAILED else "info"
-    state.say(f"backfill job {job.number} has left {where}{left} ({how}){after}", level)
+    left = f" within {event.waited_s:.2f} s" if was_evicted else ""
+    after = ", requeued" if job.stage is BackfillStage.QUEUED else ""
+    level = "warning" if job.stage is BackfillStage.FAILED else "info"
+    state.log(f"backfill job {job.number} has left {where}{left} ({how}){after}", level)
 
 
-def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
+def reconcile_backfill(state: JobState, node: str, known: Mapping[int, int]) -> None:
     """Reconcile backfill jobs with the runs that an agent reports. `known` is empty for a lost agent.
 
     Runs that the agent no longer has are requeued, and runs that the controller has written off are stopped.
@@ -92,14 +92,14 @@ def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
     for job in list(state.fill.jobs.values()):
         if job.on_slot and job.node == node:
             if known.get(job.number) != job.runs:
-                job.stage = FillStage.REMOVED if job.removed else FillStage.QUEUED
+                job.stage = BackfillStage.REMOVED if job.removed else BackfillStage.QUEUED
                 job.status, job.detail = None, "its node's agent is gone"
-                _note(state, job)
-                state.say(
+                _persist(state, job)
+                state.log(
                     f"backfill job {job.number} was lost with the agent of {node} and is now "
                     f"{job.stage.value}"
                 )
-            elif job.stage is FillStage.LEAVING:
+            elif job.stage is BackfillStage.LEAVING:
                 state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=node))
     for number, run in known.items():
         own = state.fill.jobs.get(number)
@@ -107,22 +107,22 @@ def fills_known(state: JobState, node: str, known: Mapping[int, int]) -> None:
             state.actions.append(StopBackfill(fill=number, run=run, node=node))
 
 
-def pursue_fill(state: JobState, now_s: float) -> None:
+def advance_backfill(state: JobState, now_s: float) -> None:
     """Start queued jobs on idle slots, and evict jobs from draining nodes."""
     if state.incident is not None or not state.setup_over or not state.fill.jobs:
         return
-    for job in list(state.fill.borrowed.values()):
+    for job in list(state.fill.by_slot.values()):
         if job.node in state.moves.draining:
             _evict(state, job, f"node {job.node} is drained", now_s)
     waiting = state.fill.queued()
     if not waiting:
         return
     for job, (node, slot) in zip(waiting, _idle_slots(state), strict=False):
-        job.stage, job.node, job.slot, job.status, job.detail = FillStage.RUNNING, node, slot, None, ""
+        job.stage, job.node, job.slot, job.status, job.detail = BackfillStage.RUNNING, node, slot, None, ""
         job.runs += 1
-        _note(state, job)
+        _persist(state, job)
         again = f", run {job.runs}" if job.runs > 1 else ""
-        state.say(f"backfill job {job.number} starts on slot {slot} of {node}{again}")
+        state.log(f"backfill job {job.number} starts on slot {slot} of {node}{again}")
         state.actions.append(
             StartBackfill(
                 fill=job.number,
@@ -136,14 +136,14 @@ def pursue_fill(state: JobState, now_s: float) -> None:
         )
 
 
-def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = "") -> list[FillJob]:
+def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = "") -> list[BackfillJob]:
     """Evict backfill jobs from up to `wanted` slots that have an idle spare, on `node` if given.
 
     Returns the jobs to wait for, including those that were already being evicted.
     """
-    parked = {(spare.node, spare.slot) for spare in state.borrowed_spares()}
-    jobs = [job for place, job in state.fill.borrowed.items() if place in parked and node in ("", job.node)]
-    jobs.sort(key=lambda job: (job.stage is not FillStage.LEAVING, job.priority, -job.number))
+    idle = {(spare.node, spare.slot) for spare in state.backfill_blocked_spares()}
+    jobs = [job for place, job in state.fill.by_slot.items() if place in idle and node in ("", job.node)]
+    jobs.sort(key=lambda job: (job.stage is not BackfillStage.LEAVING, job.priority, -job.number))
     for job in jobs[:wanted]:
         _evict(state, job, why, now_s)
     return jobs[:wanted]
@@ -151,28 +151,28 @@ def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = ""
 
 def reclaim_slot(state: JobState, node: str, slot: int, why: str, now_s: float) -> None:
     """Evict the backfill job, if any, from a slot whose worker is about to take a rank."""
-    job = state.fill.borrowed.get((node, slot))
+    job = state.fill.by_slot.get((node, slot))
     if job is not None:
         _evict(state, job, why, now_s)
 
 
 def reclaim_all(state: JobState, why: str, now_s: float) -> None:
-    for job in list(state.fill.borrowed.values()):
+    for job in list(state.fill.by_slot.values()):
         _evict(state, job, why, now_s)
 
 
-def say_leaving(jobs: Collection[FillJob]) -> str:
+def describe_evictions(jobs: Collection[BackfillJob]) -> str:
     """Describe the evictions that are being waited for."""
     places = ", ".join(f"backfill job {job.number} to leave slot {job.slot} of {job.node}" for job in jobs)
     return places
 
 
-def _evict(state: JobState, job: FillJob, why: str, now_s: float) -> None:
-    if job.stage is not FillStage.RUNNING:
+def _evict(state: JobState, job: BackfillJob, why: str, now_s: float) -> None:
+    if job.stage is not BackfillStage.RUNNING:
         return
-    job.stage, job.leaving_since_s = FillStage.LEAVING, now_s
-    _note(state, job)
-    state.say(f"evicting backfill job {job.number} from slot {job.slot} of {job.node}: {why}")
+    job.stage, job.leaving_since_s = BackfillStage.LEAVING, now_s
+    _persist(state, job)
+    state.log(f"evicting backfill job {job.number} from slot {job.slot} of {job.node}: {why}")
     state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=job.node))
 
 
@@ -184,11 +184,11 @@ def _idle_slots(state: JobState) -> list[tuple[str, int]]:
         state.stand_by(spare)  # it would not be told to warm up once its slot is in use
     # While spares are missing, leave free slots for them to start on.
     wanted = state.config.world_size + state.config.spares
-    free = state.free_slots() if state.members.useful_count() >= wanted else []
+    free = state.free_slots() if state.members.active_count() >= wanted else []
     places = [*free, *((spare.node, spare.slot) for spare in spares)]
-    return [place for place in places if place not in state.fill.borrowed]
+    return [place for place in places if place not in state.fill.by_slot]
 
 
-def _note(state: JobState, job: FillJob) -> None:
+def _persist(state: JobState, job: BackfillJob) -> None:
     state.fill.keep(job)
     state.persist("note", {"about": "fill", **job.body()})

@@ -2,7 +2,7 @@
 
 The source serves its state while the target builds the rank and copies it. The planned generation is then
 persisted and announced, and the source signals the switch in the commit barrier. Losing a target before that
-does not affect training. `pursue_moves` runs only while there is no failure.
+does not affect training. `advance_migrations` runs only while there is no failure.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from keepstep.core.events import (
 from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check
 from keepstep.core.recovery.waiting import refill_later
-from keepstep.core.scheduling.backfill import reclaim, reclaim_slot, say_leaving
+from keepstep.core.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.scheduling.placement import store_node, target_for
-from keepstep.core.scheduling.preemption import borrow
+from keepstep.core.scheduling.preemption import request_machine
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.migrations import POLICY, Move, Stage
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.migrations import POLICY, Migration, Stage
 from keepstep.core.timeouts import RULES, Workload
 
-TRIES = 3  # a migration is canceled after losing this many targets
+MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
 
 
 # ---- requests ---------------------------------------------------------------------------------------
 
 
-def move_refusal(state: JobState, rank: int, to: str) -> str | None:
+def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
     """Return why a migration would be rejected, or None."""
     size = state.config.world_size
     if not 0 <= rank < size:
@@ -54,10 +54,10 @@ def move_refusal(state: JobState, rank: int, to: str) -> str | None:
         return f"the job is still in setup: ranks can be migrated from step {state.config.setup_steps} on"
     if state.config.observe:
         return "ranks cannot be migrated with --mode observe"
-    return None if not to else _place_refusal(state, rank, to)
+    return None if not to else _target_node_rejection(state, rank, to)
 
 
-def _place_refusal(state: JobState, rank: int, to: str) -> str | None:
+def _target_node_rejection(state: JobState, rank: int, to: str) -> str | None:
     if to not in state.members.slots:
         known = ", ".join(sorted(state.members.slots)) or "none"
         return f"there is no node {to}: the nodes are {known}"
@@ -70,7 +70,7 @@ def _place_refusal(state: JobState, rank: int, to: str) -> str | None:
     return None
 
 
-def drain_refusal(state: JobState, node: str) -> str | None:
+def drain_rejection(state: JobState, node: str) -> str | None:
     """Return why a drain would be rejected, or None."""
     if node not in state.members.slots:
         known = ", ".join(sorted(state.members.slots)) or "none"
@@ -80,46 +80,46 @@ def drain_refusal(state: JobState, node: str) -> str | None:
     return None
 
 
-def undrain_refusal(state: JobState, node: str) -> str | None:
+def undrain_rejection(state: JobState, node: str) -> str | None:
     """Return why an undrain would be rejected, or None."""
-    kept_out = node in state.moves.draining or barred_on(state, node)
-    return None if kept_out else f"node {node} is not being drained"
+    restricted = node in state.moves.draining or policy_quarantined_on(state, node)
+    return None if restricted else f"node {node} is not being drained"
 
 
-def barred_on(state: JobState, node: str) -> set[tuple[str, int]]:
+def policy_quarantined_on(state: JobState, node: str) -> set[tuple[str, int]]:
     """Return the node's slots that the policy has quarantined."""
-    return {place for place in state.policy_barred if place[0] == node}
+    return {place for place in state.policy_quarantined if place[0] == node}
 
 
-def forget_drain(state: JobState, node: str) -> None:
+def clear_drain(state: JobState, node: str) -> None:
     """Make a node and its slots available again. Slots that failed their self-tests stay quarantined."""
-    barred = barred_on(state, node)
+    quarantined = policy_quarantined_on(state, node)
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
     state.moves.by_policy.discard(node)
-    state.members.quarantined -= barred
-    state.policy_barred -= barred
+    state.members.quarantined -= quarantined
+    state.policy_quarantined -= quarantined
 
 
-def move_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
-    refusal = move_refusal(state, event.rank, event.to)
+def migration_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
+    refusal = migration_rejection(state, event.rank, event.to)
     if refusal is not None:
-        state.say(f"rank {event.rank} will not be migrated: {refusal}", "warning")
+        state.log(f"rank {event.rank} will not be migrated: {refusal}", "warning")
         return
     if state.config.replace_unit == "rank":
-        _ask(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
+        _begin_migration(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
         return
     node = state.node_of_rank(event.rank)
     for rank in ranks_on(state, node) or [event.rank]:
         if rank not in state.moves.by_rank:
             why = event.reason if rank == event.rank else f"its whole node is migrating: {event.reason}"
-            _ask(state, rank, why, event.by, node, now_s, event.to)
+            _begin_migration(state, rank, why, event.by, node, now_s, event.to)
 
 
 def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> None:
-    refusal = drain_refusal(state, event.node)
+    refusal = drain_rejection(state, event.node)
     if refusal is not None:
-        state.say(f"cannot drain node {event.node}: {refusal}", "warning")
+        state.log(f"cannot drain node {event.node}: {refusal}", "warning")
         return
     state.moves.draining[event.node] = event.reason
     if event.by == POLICY:
@@ -128,18 +128,18 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
     state.persist("note", {"about": "drain", **body})
     ranks = ranks_on(state, event.node)
     what = f"migrating ranks {', '.join(map(str, ranks))}" if ranks else "it runs no ranks"
-    state.say(f"draining node {event.node} ({event.reason}): {what}; no new workers will start there")
+    state.log(f"draining node {event.node} ({event.reason}): {what}; no new workers will start there")
 
 
 def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
     """Drain a node that is shutting down, until it has left or rejoined."""
-    if drain_refusal(state, event.node) is None:
+    if drain_rejection(state, event.node) is None:
         state.moves.leaving.add(event.node)
         reason = f"it is shutting down ({event.reason})"
         drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
 
 
-def has_left(state: JobState, node: str) -> None:
+def end_leave_drain(state: JobState, node: str) -> None:
     """End the drain that a node's agent requested, because that agent has exited or been replaced."""
     if node in state.moves.leaving:
         state.moves.leaving.discard(node)
@@ -148,17 +148,17 @@ def has_left(state: JobState, node: str) -> None:
 
 
 def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) -> None:
-    refusal = undrain_refusal(state, event.node)
+    refusal = undrain_rejection(state, event.node)
     if refusal is not None:
-        state.say(refusal, "warning")
+        state.log(refusal, "warning")
         return
-    forget_drain(state, event.node)
+    clear_drain(state, event.node)
     state.persist("note", {"about": "undrain", "node": event.node})
-    state.say(f"node {event.node} is available again")
+    state.log(f"node {event.node} is available again")
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
         if move.unit == event.node and move.stage is not Stage.SWITCHING:
-            _drop(state, rank, f"node {event.node} is available again")
+            _cancel(state, rank, f"node {event.node} is available again")
 
 
 def ranks_on(state: JobState, node: str) -> list[int]:
@@ -170,26 +170,28 @@ def ranks_on(state: JobState, node: str) -> list[int]:
     )
 
 
-def _ask(state: JobState, rank: int, reason: str, by: str, unit: str, now_s: float, to: str = "") -> None:
+def _begin_migration(
+    state: JobState, rank: int, reason: str, by: str, unit: str, now_s: float, to: str = ""
+) -> None:
     assert state.newest is not None
     source = state.newest.ranks[rank]
-    move = Move(rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, asked_s=now_s)
+    move = Migration(rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, asked_s=now_s)
     state.moves.by_rank[rank] = move
     state.persist("note", {"about": "move", **move.body()})
     where = f" to node {to}" if to else ""
-    state.say(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
+    state.log(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
 
 
-def _drop(state: JobState, rank: int, why: str) -> None:
+def _cancel(state: JobState, rank: int, why: str) -> None:
     move = state.moves.by_rank.pop(rank)
     state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
-    state.say(f"rank {rank} will not be migrated: {why}", "warning")
+    state.log(f"rank {rank} will not be migrated: {why}", "warning")
 
 
 # ---- reports from sources and targets ------------------------------------------------------------
 
 
-def lend_ready(state: JobState, event: MigrationSourceReady) -> None:
+def source_ready(state: JobState, event: MigrationSourceReady) -> None:
     """Tell the target to prepare, now that the source is serving its state."""
     for move in state.moves.by_rank.values():
         if (move.source, move.target) == (event.worker, event.target) and move.stage is Stage.LENDING:
@@ -199,7 +201,7 @@ def lend_ready(state: JobState, event: MigrationSourceReady) -> None:
             )
 
 
-def move_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
+def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
     """Record that the target has built the rank and copied its state, or found a step too short for the copy."""
     rank = state.moves.targets().get(event.worker)
     move = None if rank is None else state.moves.by_rank[rank]
@@ -214,7 +216,7 @@ def move_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> No
         return
     move.stage, move.ready_s = Stage.READY, now_s
     how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
-    state.say(
+    state.log(
         f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
         f"request ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s){how}"
     )
@@ -223,46 +225,48 @@ def move_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> No
 # ---- decisions -----------------------------------------------------------------------------------
 
 
-def pursue_moves(state: JobState, now_s: float) -> None:
+def advance_migrations(state: JobState, now_s: float) -> None:
     """Find targets and switch to those that are ready. Call only while there is no lost member or failure
     report.
     """
-    book = state.moves
-    if book.pending:
-        if book.switch_until_s is not None and now_s >= book.switch_until_s:
-            enter_now(state, f"the planned switch did not happen within {book.switch_timeout_s:.0f} s")
+    migrations = state.moves
+    if migrations.pending:
+        if migrations.switch_until_s is not None and now_s >= migrations.switch_until_s:
+            force_switch(
+                state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s"
+            )
         return
     if not state.setup_over or state.incident is not None:
         return
     if why := failed_check(state, SCRIPT):
-        for rank in list(book.by_rank):
-            _drop(state, rank, f"protection is off: {why}")
+        for rank in list(migrations.by_rank):
+            _cancel(state, rank, f"protection is off: {why}")
         return
-    for node, reason in book.draining.items():
+    for node, reason in migrations.draining.items():
         for rank in ranks_on(state, node):
-            if rank not in book.by_rank:
-                _ask(state, rank, reason, f"the drain of {node}", node, now_s)
-    for rank, move in list(book.by_rank.items()):
-        _look_after(state, rank, move, now_s)
-    ready = [move for move in book.by_rank.values() if move.stage is Stage.READY]
+            if rank not in migrations.by_rank:
+                _begin_migration(state, rank, reason, f"the drain of {node}", node, now_s)
+    for rank, move in list(migrations.by_rank.items()):
+        _advance_migration(state, rank, move, now_s)
+    ready = [move for move in migrations.by_rank.values() if move.stage is Stage.READY]
     units = {move.unit for move in ready} - _incomplete_units(state)
     ready = [move for move in ready if move.unit in units]
     if ready:
         _switch(state, ready, now_s)
 
 
-def move_marks(state: JobState) -> list[float | None]:
-    """Return when `pursue_moves` must run even if no event arrives."""
+def migration_deadlines(state: JobState) -> list[float | None]:
+    """Return when `advance_migrations` must run even if no event arrives."""
     return [state.moves.switch_until_s if state.moves.pending else None]
 
 
-def enter_now(state: JobState, why: str) -> None:
+def force_switch(state: JobState, why: str) -> None:
     """Force all members into the planned generation immediately, whichever step they are in."""
     state.moves.pending, state.moves.switch_until_s = False, None
     announce(state, why)
 
 
-def forget_copies(state: JobState, node: str) -> None:
+def restart_migrations(state: JobState, node: str) -> None:
     """Restart the migrations that involve a rejoined agent, which may have missed their commands."""
     workers = state.members.workers
     for move in state.moves.by_rank.values():
@@ -280,7 +284,7 @@ def retire_donors(state: JobState) -> None:
         target = state.newest.ranks[rank]
         worker = state.members.workers[target]
         state.moves.retired.add(donor)
-        state.forget_places()
+        state.invalidate_members()
         state.persist("note", {"about": "retired", "worker": donor, "rank": rank, "target": target})
         state.kill(donor, f"rank {rank} has migrated to worker {target} on {worker.node}")
         move = state.moves.by_rank.pop(rank, None)
@@ -288,10 +292,10 @@ def retire_donors(state: JobState) -> None:
             state.persist("note", {"about": "move", **move.body(), "stage": "done"})
     for node in state.moves.draining:
         if state.newest.donors and not ranks_on(state, node):
-            state.say(f"node {node} is drained: it no longer runs any ranks")
+            state.log(f"node {node} is drained: it no longer runs any ranks")
 
 
-def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
+def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float) -> None:
     """Advance one migration."""
     assert state.newest is not None
     if state.newest.ranks[rank] == move.target:
@@ -299,16 +303,16 @@ def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
         state.persist("note", {"about": "move", **move.body(), "stage": "done"})
         return
     if state.newest.ranks[rank] != move.source:
-        _drop(state, rank, f"worker {move.source} no longer runs it")
+        _cancel(state, rank, f"worker {move.source} no longer runs it")
         return
-    if move.lent_in != state.newest.number:
+    if move.serving_generation != state.newest.number:
         move.stage = Stage.ASKED  # a source stops serving when it enters another generation
     target = None if move.target is None else state.members.workers[move.target]
     if target is not None and not _usable(state, target):
         move.target, move.stage, target = None, Stage.ASKED, None
         move.tries += 1
-        if move.tries >= TRIES:
-            _drop(state, rank, f"{TRIES} targets in a row were lost while preparing")
+        if move.tries >= MAX_LOST_TARGETS:
+            _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing")
             return
     if target is None:
         _find_target(state, move, now_s)
@@ -316,11 +320,11 @@ def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
         return
     target = state.members.workers[move.target]
     reclaim_slot(state, target.node, target.slot, f"its slot is needed for rank {rank}", now_s)
-    lent = (target.node, target.slot) in state.fill.borrowed
-    if move.stage is Stage.ASKED and target.standing is Standing.PARKED and not lent:
+    occupied = (target.node, target.slot) in state.fill.by_slot
+    if move.stage is Stage.ASKED and target.stage is WorkerStage.IDLE and not occupied:
         move.stage, move.target_s, move.waits = Stage.LENDING, now_s, ""
-        move.lent_in = state.newest.number
-        state.say(
+        move.serving_generation = state.newest.number
+        state.log(
             f"rank {rank}: preparing worker {target.number} on {target.node} to take over from worker "
             f"{move.source}"
         )
@@ -328,25 +332,27 @@ def _look_after(state: JobState, rank: int, move: Move, now_s: float) -> None:
 
 
 def _usable(state: JobState, target: Worker) -> bool:
-    return target.standing in (Standing.STARTING, Standing.PARKED) and target.node not in state.moves.draining
+    return (
+        target.stage in (WorkerStage.STARTING, WorkerStage.IDLE) and target.node not in state.moves.draining
+    )
 
 
-def _find_target(state: JobState, move: Move, now_s: float) -> None:
+def _find_target(state: JobState, move: Migration, now_s: float) -> None:
     """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
     claimed = state.moves.targets()
     candidates: Sequence[Worker] = [
         spare for spare in state.spares() if spare.number not in claimed and move.to in ("", spare.node)
     ]
     if state.config.replace_unit == "node":
-        candidates = _beside_its_mates(state, move, candidates)
+        candidates = _spares_for_unit(state, move, candidates)
     if candidates:
         move.target = target_for(state, move.rank, candidates).number
         return
-    wanting = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
-    leaving = reclaim(state, wanting, f"its spare is needed for rank {move.rank}", now_s, move.to)
+    needed = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
+    leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", now_s, move.to)
     starting = [w for w in state.members.starting() if w.number not in claimed and move.to in ("", w.node)]
     slots = [slot for slot in state.free_slots() if move.to in ("", slot[0])]
-    slots.sort(key=state.fill.borrowed.__contains__)  # avoid evictions
+    slots.sort(key=state.fill.by_slot.__contains__)  # avoid evictions
     if leaving:
         pass  # its spare becomes a candidate after the eviction
     elif starting:
@@ -355,28 +361,28 @@ def _find_target(state: JobState, move: Move, now_s: float) -> None:
         move.target = state.start_worker(*slots[0], f"to take over rank {move.rank}")
     waits = "a spare" + (f" on {move.to}" if move.to else "")
     if leaving:
-        waits = say_leaving(leaving)
+        waits = describe_evictions(leaving)
     elif move.target is None and (
-        machine := borrow(state, f"there is no migration target for rank {move.rank}", now_s)
+        machine := request_machine(state, f"there is no migration target for rank {move.rank}", now_s)
     ):
         waits = machine
     elif move.target is not None:
         waits = f"worker {move.target} to start"
     if waits != move.waits:
         move.waits = waits
-        state.say(
+        state.log(
             f"rank {move.rank}: migration is waiting for {waits}",
             "info" if move.target is not None else "warning",
         )
 
 
-def _beside_its_mates(state: JobState, move: Move, spares: Sequence[Worker]) -> Sequence[Worker]:
+def _spares_for_unit(state: JobState, move: Migration, spares: Sequence[Worker]) -> Sequence[Worker]:
     """Return the spares on nodes that already host, or have room for, the whole unit. Fall back to all
     spares.
     """
-    mates = [one for one in state.moves.by_rank.values() if one.unit == move.unit]
-    begun = {state.members.workers[one.target].node for one in mates if one.target is not None}
-    missing = sum(one.target is None for one in mates)
+    unit_migrations = [one for one in state.moves.by_rank.values() if one.unit == move.unit]
+    begun = {state.members.workers[one.target].node for one in unit_migrations if one.target is not None}
+    missing = sum(one.target is None for one in unit_migrations)
     room = Counter(spare.node for spare in spares)
     chosen = begun or {node for node, count in room.items() if count >= missing}
     return [spare for spare in spares if spare.node in chosen] or spares
@@ -400,7 +406,7 @@ def _switch_timeout_s(state: JobState) -> float:
     return replace(RULES["switch"], minimum_s=config.switch_timeout_s).timeout_s(workload)
 
 
-def _switch(state: JobState, ready: Sequence[Move], now_s: float) -> None:
+def _switch(state: JobState, ready: Sequence[Migration], now_s: float) -> None:
     """Persist the planned generation and announce it ahead of the switch."""
     newest = state.newest
     assert newest is not None

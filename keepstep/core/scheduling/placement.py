@@ -12,29 +12,29 @@ from itertools import chain
 
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.nodes import domain_of, natural, shared_levels
+from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
 
-MOST_TWINS = 16  # with more replicas than this, assume that they span failure domains
+MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains
 CANDIDATES = 32
 
 
-def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
+def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
     """Choose one spare for each vacant rank, in order. `spares` has at least as many, best first.
 
     A rank's own migration target is preferred, and spares on slow links come last. Otherwise prefer hot to
     warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
     """
-    left = _together(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
+    left = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
     chosen = []
     claimed = state.moves.targets()
     for rank in vacant:
         victim = victims.get(rank)
-        home = [node] if (node := victim.node if victim else state.node_of_rank(rank)) else []
-        dead = home if victim and victim.cause == "node" else []
-        twins = state.twins_of(rank)
-        few = twins if len(twins) <= MOST_TWINS else []
-        near = [node for twin in few if (node := state.node_of_rank(twin))]
+        previous_node = [node] if (node := victim.node if victim else state.node_of_rank(rank)) else []
+        dead = previous_node if victim and victim.cause == "node" else []
+        replica_ranks = state.replicas_of(rank)
+        few = replica_ranks if len(replica_ranks) <= MAX_REPLICAS_CONSIDERED else []
+        near = [node for replica in few if (node := state.node_of_rank(replica))]
         best = min(
             left,
             key=lambda spare: (
@@ -44,7 +44,7 @@ def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> l
                 spare.readiness != "hot",
                 _nearness(state, spare.node, dead),
                 _nearness(state, spare.node, near),
-                _nearness(state, spare.node, home),
+                _nearness(state, spare.node, previous_node),
             ),
         )
         left.remove(best)
@@ -54,8 +54,10 @@ def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> l
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     """Choose a migration target: hot before warm, then far from the rank's node, then from its replicas."""
-    twins = state.twins_of(rank)
-    near = [node for twin in twins[:MOST_TWINS] if (node := state.node_of_rank(twin))]
+    replica_ranks = state.replicas_of(rank)
+    near = [
+        node for replica in replica_ranks[:MAX_REPLICAS_CONSIDERED] if (node := state.node_of_rank(replica))
+    ]
     own = [state.node_of_rank(rank)]
     return min(
         spares,
@@ -69,40 +71,42 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     )
 
 
-def moved_along(state: JobState, gone: Sequence[int]) -> list[int]:
+def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
     """Return the live members on the nodes of the lost ones, for replacing whole nodes.
 
     Log a warning and return none if that would discard a rank's only copy or there are too few spares.
     """
-    workers, places = state.members.workers, state.places
+    workers, places = state.members.workers, state.member_ranks
     nodes = {workers[number].node for number in gone}
-    comrades = [number for number in places if workers[number].useful and workers[number].node in nodes]
-    if not comrades:
+    colocated = [number for number in places if workers[number].active and workers[number].node in nodes]
+    if not colocated:
         return []
     names = ", ".join(sorted(nodes))
     alone = [
         places[number]
-        for number in comrades
-        if not any(state.node_of_rank(twin) not in {"", *nodes} for twin in state.twins_of(places[number]))
+        for number in colocated
+        if not any(
+            state.node_of_rank(replica) not in {"", *nodes} for replica in state.replicas_of(places[number])
+        )
     ]
     if alone:
         ranks = ", ".join(map(str, sorted(alone)))
-        state.say(
+        state.log(
             f"cannot replace all of {names}: no other node is known to hold the state of ranks {ranks}",
             "warning",
         )
         return []
-    if len(state.reserves()) < len(gone) + len(comrades):
-        state.say(
-            f"cannot replace all of {names}: {len(gone) + len(comrades)} spares are needed, "
+    if len(state.reserves()) < len(gone) + len(colocated):
+        state.log(
+            f"cannot replace all of {names}: {len(gone) + len(colocated)} spares are needed, "
             f"{len(state.reserves())} are available",
             "warning",
         )
         return []
-    return comrades
+    return colocated
 
 
-def _together(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
+def _spares_of_one_node(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
     """Return the spares of the node with the fewest that suffice, or all spares if no node has enough."""
     by_node: dict[str, list[Worker]] = {}
     for spare in spares:
@@ -127,7 +131,7 @@ def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
     return ""
 
 
-def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
+def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
     """Return a warning for each of these ranks whose replicas all share its node.
 
     A single-node job gets none, because `keepstep run` already warns about that.
@@ -136,11 +140,11 @@ def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
     if len(state.nodes) < 2:
         return lines
     for rank in ranks:
-        own, twins = state.node_of_rank(rank), state.twins_of(rank)
-        if len(twins) > MOST_TWINS:
+        own, replica_ranks = state.node_of_rank(rank), state.replicas_of(rank)
+        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED:
             continue
-        near = [twin for twin in twins if state.node_of_rank(twin) == own]
-        others = [twin for twin in twins if twin not in near]
+        near = [replica for replica in replica_ranks if state.node_of_rank(replica) == own]
+        others = [replica for replica in replica_ranks if replica not in near]
         if near and not others:
             lines.append(
                 f"ranks {rank} and {', '.join(map(str, near))} hold the same state and all run on {own}"
@@ -148,7 +152,7 @@ def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
     return lines
 
 
-def keepers(state: JobState) -> dict[str, str]:
+def backup_nodes(state: JobState) -> dict[str, str]:
     """Map each node with members to its backup node, if another node is available.
 
     Existing assignments are kept while they are valid. New ones balance the load and prefer other failure
@@ -157,22 +161,26 @@ def keepers(state: JobState) -> dict[str, str]:
     """
     names = state.member_nodes()
     # After a controller restart, assume that nodes with ranks are alive and about to rejoin.
-    back_soon = state.reach.peers(state.nodes).keys() & (state.absent & names)
-    able = state.reach.connected(state.nodes) | back_soon
-    if state.keepers.keys() != names or not able.issuperset(state.keepers.values()):
-        found = {name: keeper for name, keeper in state.keepers.items() if name in names and keeper in able}
+    rejoining = state.peer_directory.peers(state.nodes).keys() & (state.absent & names)
+    available = state.peer_directory.connected(state.nodes) | rejoining
+    if state.backup_nodes.keys() != names or not available.issuperset(state.backup_nodes.values()):
+        found = {
+            name: backup
+            for name, backup in state.backup_nodes.items()
+            if name in names and backup in available
+        }
         if len(found) < len(names):
-            _seek_keepers(state, sorted(names - found.keys(), key=natural), able, found)
-        state.keepers = found
-    return state.keepers
+            _assign_backup_nodes(state, sorted(names - found.keys(), key=natural_key), available, found)
+        state.backup_nodes = found
+    return state.backup_nodes
 
 
-def _seek_keepers(
-    state: JobState, names: Sequence[str], able: Collection[str], found: dict[str, str]
+def _assign_backup_nodes(
+    state: JobState, names: Sequence[str], available: Collection[str], found: dict[str, str]
 ) -> None:
     levels = state.config.domains
     spare_nodes = {spare.node for spare in state.spares()}
-    order = sorted(sorted(able, key=natural), key=lambda name: name not in spare_nodes)
+    order = sorted(sorted(available, key=natural_key), key=lambda name: name not in spare_nodes)
     load = Counter(found.values())
     # Nodes with adjacent names tend to share a rack, so start the search halfway around.
     for at, name in enumerate(names, start=len(order) // 2):

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from keepstep.core.actions import CheckSpare, MeasureLink
 from keepstep.core.events import LinkMeasured, SpareChecked
-from keepstep.core.job.observe_mode import observe_reserve
+from keepstep.core.job.observe_mode import observe_spare
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.replicas.formatting import size
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.membership import Standing, Worker
-from keepstep.core.state.spares import SpareMark
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.spares import SpareTest
 from keepstep.exit_codes import EXIT_CHECK_FAILED
 
 FAILURES_UNTIL_QUARANTINE = 2
@@ -24,29 +24,29 @@ MEASUREMENTS_UNTIL_FAILURE = 2
 def spare_checked(state: JobState, event: SpareChecked, now_s: float) -> None:
     """Record a self-test result. It is ignored if the worker has been given a rank since."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or worker.standing not in (Standing.STARTING, Standing.PARKED):
+    if worker is None or worker.stage not in (WorkerStage.STARTING, WorkerStage.IDLE):
         return
     if not event.ok:
         _failed(state, worker, event.detail, now_s)
         return
-    state.spare_marks[worker.number] = SpareMark(proven_s=now_s, free_bytes=event.free_bytes)
-    if (worker.node, worker.slot) not in state.fill.borrowed:  # eviction would free the job's memory
-        _has_room(state, worker, now_s)
+    state.spare_tests[worker.number] = SpareTest(passed_s=now_s, free_bytes=event.free_bytes)
+    if (worker.node, worker.slot) not in state.fill.by_slot:  # eviction would free the job's memory
+        _check_memory(state, worker, now_s)
 
 
-def ended_unfit(worker: Worker) -> bool:
+def exited_after_failed_test(worker: Worker) -> bool:
     """Return whether a worker exited after a failed self-test. The phase rules out a script with the same
     code.
     """
     return worker.status == EXIT_CHECK_FAILED and worker.phase == "PARKED"
 
 
-def ended_rehearsing(worker: Worker) -> bool:
+def exited_during_warmup(worker: Worker) -> bool:
     """Return whether a spare exited during warm-up instead of while idle."""
     return worker.phase not in ("", "PARKED")
 
 
-def holds_too_much(state: JobState, worker: Worker, held_bytes: int) -> None:
+def enforce_memory_limit(state: JobState, worker: Worker, held_bytes: int) -> None:
     """Kill a hot spare that exceeds the memory limit, and keep all later spares warm."""
     limit = state.config.spare_memory_bytes
     if not limit or held_bytes <= limit:
@@ -58,11 +58,11 @@ def holds_too_much(state: JobState, worker: Worker, held_bytes: int) -> None:
     state.kill(worker.number, text)
 
 
-def rehearsal_failed(state: JobState) -> None:
+def warmup_failed(state: JobState) -> None:
     """Count a failed warm-up, and stop warming up after several, because retries take CPU from the ranks."""
-    state.rehearsal_failures += 1
-    if state.rehearsal_failures >= state.config.start_failure_limit:
-        what = f"the last {state.rehearsal_failures} spares failed during warm-up"
+    state.warmup_failures += 1
+    if state.warmup_failures >= state.config.start_failure_limit:
+        what = f"the last {state.warmup_failures} spares failed during warm-up"
         _stay_warm(state, "spare_rehearsal", f"{what}: from now on spares stay warm, in keepstep.init()")
 
 
@@ -77,13 +77,13 @@ def _stay_warm(state: JobState, about: str, text: str) -> None:
     if not state.spares_stay_warm:
         state.spares_stay_warm = True
         state.persist("note", {"about": about, "text": text})
-        state.say(text, "warning")
+        state.log(text, "warning")
 
 
 def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
     """Record a bandwidth result. A node's spares fail after two slow results, to different nodes if possible."""
-    least = state.config.least_link_bytes_per_s
-    if not event.detail and event.bytes_per_s >= least:
+    minimum = state.config.min_link_bytes_per_s
+    if not event.detail and event.bytes_per_s >= minimum:
         state.links.slow.pop(event.node, None)
         state.links.good.add(event.node)
         return
@@ -98,62 +98,62 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
         _measure(state, event.node, now_s, again=True)
         return
     del state.links.slow[event.node]
-    for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_marks]:
-        _failed(state, worker, f"its node {found} (at least {size(least)}/s is required)", now_s)
+    for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_tests]:
+        _failed(state, worker, f"its node {found} (at least {size(minimum)}/s is required)", now_s)
 
 
 def state_size_learned(state: JobState, now_s: float) -> None:
     """Fail the spares that lack the memory for a rank's state, now that its size is known."""
     for worker in state.spares():
-        if worker.number in state.spare_marks:
-            _has_room(state, worker, now_s)
+        if worker.number in state.spare_tests:
+            _check_memory(state, worker, now_s)
 
 
-def pursue_checks(state: JobState, now_s: float) -> None:
+def advance_checks(state: JobState, now_s: float) -> None:
     """Request the self-tests that are due, and fail spares that do not answer."""
     every_s, config = state.config.spare_check_s, state.config
-    for number, mark in list(state.spare_marks.items()):
+    for number, result in list(state.spare_tests.items()):
         worker = state.members.workers[number]
-        if worker.standing is not Standing.PARKED and worker.standing is not Standing.STARTING:
-            del state.spare_marks[number]
-        elif mark.asked_s is not None:
-            if now_s >= mark.asked_s + config.spare_check_timeout_s:
+        if worker.stage is not WorkerStage.IDLE and worker.stage is not WorkerStage.STARTING:
+            del state.spare_tests[number]
+        elif result.asked_s is not None:
+            if now_s >= result.asked_s + config.spare_check_timeout_s:
                 _failed(state, worker, f"no response within {config.spare_check_timeout_s:.0f} s", now_s)
-        elif every_s and worker.standing is Standing.PARKED and now_s >= mark.proven_s + every_s:
-            mark.asked_s = now_s
+        elif every_s and worker.stage is WorkerStage.IDLE and now_s >= result.passed_s + every_s:
+            result.asked_s = now_s
             state.actions.append(CheckSpare(worker=number))
         else:
             _measure(state, worker.node, now_s)
 
 
-def called_ready(state: JobState, worker: Worker) -> bool:
+def passed_all_checks(state: JobState, worker: Worker) -> bool:
     """Return whether an idle spare has passed all checks, including its node's bandwidth.
 
     This is for display only. A vacant rank does not wait for the bandwidth measurement.
     """
     measured = worker.node in state.links.good or not state.member_nodes() - {worker.node}
-    return measured or worker.number not in state.spare_marks
+    return measured or worker.number not in state.spare_tests
 
 
-def check_marks(state: JobState) -> list[float | None]:
-    """Return the times at which `pursue_checks` must run."""
+def check_deadlines(state: JobState) -> list[float | None]:
+    """Return the times at which `advance_checks` must run."""
     config = state.config
     return [
-        mark.proven_s + config.spare_check_s
-        if mark.asked_s is None
-        else mark.asked_s + config.spare_check_timeout_s
-        for number, mark in state.spare_marks.items()
-        if mark.asked_s is not None
-        or (config.spare_check_s and state.members.workers[number].standing is Standing.PARKED)
+        result.passed_s + config.spare_check_s
+        if result.asked_s is None
+        else result.asked_s + config.spare_check_timeout_s
+        for number, result in state.spare_tests.items()
+        if result.asked_s is not None
+        or (config.spare_check_s and state.members.workers[number].stage is WorkerStage.IDLE)
     ]
 
 
-def _has_room(state: JobState, worker: Worker, now_s: float) -> bool:
+def _check_memory(state: JobState, worker: Worker, now_s: float) -> bool:
     """Fail a spare without enough free memory for a rank's state. A hot spare has already allocated it."""
-    mark, needed = state.spare_marks[worker.number], state.replicas.largest_bytes()
-    if worker.readiness == "hot" or not mark.free_bytes or mark.free_bytes >= needed:
+    result, needed = state.spare_tests[worker.number], state.replicas.largest_bytes()
+    if worker.readiness == "hot" or not result.free_bytes or result.free_bytes >= needed:
         return True
-    found = f"{size(mark.free_bytes)} of memory is free, but a rank's state needs {size(needed)}"
+    found = f"{size(result.free_bytes)} of memory is free, but a rank's state needs {size(needed)}"
     _failed(state, worker, found, now_s)
     return False
 
@@ -174,15 +174,15 @@ def _measure(state: JobState, node: str, now_s: float, *, again: bool = False) -
 def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
     """Kill a spare that failed a check, and quarantine its slot after the second failure."""
     where = f"slot {worker.slot} of {worker.node}"
-    state.spare_marks.pop(worker.number, None)
+    state.spare_tests.pop(worker.number, None)
     body = {"worker": worker.number, "node": worker.node, "slot": worker.slot, "reason": found}
     if state.config.observe:
         text = f"spare worker {worker.number} ({where}) failed its self-test: {found}"
         would = f"would replace spare worker {worker.number}; no rank is affected"
-        observe_reserve(state, "hardware", text, would, now_s)
+        observe_spare(state, "hardware", text, would, now_s)
         return
     state.persist("note", {"about": "spare_check", **body})
-    state.say(
+    state.log(
         f"spare worker {worker.number} ({where}) failed its self-test and will not be used: {found}",
         "warning",
     )
@@ -191,7 +191,7 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
     if state.members.failed_checks[place] >= FAILURES_UNTIL_QUARANTINE:
         state.members.quarantined.add(place)
         state.persist("note", {"about": "quarantine", **body})
-        state.say(
+        state.log(
             f"{where} is quarantined after {FAILURES_UNTIL_QUARANTINE} failed self-tests: no more "
             "workers will start there",
             "error",

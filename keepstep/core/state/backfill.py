@@ -8,11 +8,11 @@ from typing import Any
 
 from keepstep.core.state.nodes import UNDATED
 
-MOST_WAITING = 1000  # in the queue
-KEPT_ENDED = 100  # finished jobs kept for `keepstep fill list`
+MAX_QUEUED = 1000  # in the queue
+MAX_FINISHED = 100  # finished jobs kept for `keepstep fill list`
 
 
-class FillStage(enum.StrEnum):
+class BackfillStage(enum.StrEnum):
     """The lifecycle stage of a backfill job."""
 
     QUEUED = "queued"
@@ -24,7 +24,7 @@ class FillStage(enum.StrEnum):
 
 
 @dataclass(slots=True, kw_only=True)
-class FillJob:
+class BackfillJob:
     """One queued command. `runs` counts its starts and `evicted` its evictions."""
 
     number: int
@@ -32,7 +32,7 @@ class FillJob:
     directory: str
     priority: int = 0
     by: str = ""
-    stage: FillStage = FillStage.QUEUED
+    stage: BackfillStage = BackfillStage.QUEUED
     node: str = ""
     slot: int = -1
     runs: int = 0
@@ -48,7 +48,7 @@ class FillJob:
 
     @property
     def on_slot(self) -> bool:
-        return self.stage in (FillStage.RUNNING, FillStage.LEAVING)
+        return self.stage in (BackfillStage.RUNNING, BackfillStage.LEAVING)
 
     def body(self) -> dict[str, Any]:
         """Return the JSON form used by the ledger and `status`."""
@@ -69,15 +69,15 @@ class FillJob:
         }
 
 
-def fill_from_body(body: dict[str, Any]) -> FillJob:
+def backfill_from_body(body: dict[str, Any]) -> BackfillJob:
     """Parse a ledger entry. Raises KeyError, TypeError or ValueError if it is malformed."""
-    return FillJob(
+    return BackfillJob(
         number=int(body["fill"]),
         command=tuple(str(word) for word in body["command"]),
         directory=str(body["directory"]),
         priority=int(body["priority"]),
         by=str(body["by"]),
-        stage=FillStage(body["stage"]),
+        stage=BackfillStage(body["stage"]),
         node=str(body["node"]),
         slot=int(body["slot"]),
         runs=int(body["runs"]),
@@ -92,32 +92,32 @@ def fill_from_body(body: dict[str, Any]) -> FillJob:
 class FillBook:
     """All backfill jobs, by number. `version` changes whenever a slot is taken or freed."""
 
-    jobs: dict[int, FillJob] = field(default_factory=dict)
+    jobs: dict[int, BackfillJob] = field(default_factory=dict)
     next_number: int = 1
     version: int = 0
-    _borrowed: tuple[int, dict[tuple[str, int], FillJob]] = (-1, {})
+    _by_slot: tuple[int, dict[tuple[str, int], BackfillJob]] = (-1, {})
 
-    def keep(self, job: FillJob) -> None:
+    def keep(self, job: BackfillJob) -> None:
         """Store a new or changed job, and drop the oldest finished ones."""
         self.jobs[job.number] = job
         self.next_number = max(self.next_number, job.number + 1)
         self.version += 1
         over = [one.number for one in self.jobs.values() if not one.on_slot and not self._waits(one)]
-        for number in over[: max(0, len(over) - KEPT_ENDED)]:
+        for number in over[: max(0, len(over) - MAX_FINISHED)]:
             del self.jobs[number]
 
     @property
-    def borrowed(self) -> dict[tuple[str, int], FillJob]:
+    def by_slot(self) -> dict[tuple[str, int], BackfillJob]:
         """Map of (node, slot) to the backfill job that occupies it."""
-        if self._borrowed[0] != self.version:
-            self._borrowed = (self.version, {job.place: job for job in self.jobs.values() if job.on_slot})
-        return self._borrowed[1]
+        if self._by_slot[0] != self.version:
+            self._by_slot = (self.version, {job.place: job for job in self.jobs.values() if job.on_slot})
+        return self._by_slot[1]
 
-    def queued(self) -> list[FillJob]:
+    def queued(self) -> list[BackfillJob]:
         """Return the queued jobs in start order."""
         waiting = [job for job in self.jobs.values() if self._waits(job)]
         return sorted(waiting, key=lambda job: (-job.priority, job.number))
 
     @staticmethod
-    def _waits(job: FillJob) -> bool:
-        return job.stage is FillStage.QUEUED
+    def _waits(job: BackfillJob) -> bool:
+        return job.stage is BackfillStage.QUEUED

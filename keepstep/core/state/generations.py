@@ -13,7 +13,7 @@ from typing import Any
 from keepstep.core.types import Generation
 
 # Only one or two of tens of thousands of ranks change, so compare whole chunks before single ranks.
-STRETCH = 256
+CHUNK_RANKS = 256
 
 
 def fresh_generation(generations: Sequence[Generation], workers: Sequence[int], store: str) -> Generation:
@@ -24,8 +24,8 @@ def fresh_generation(generations: Sequence[Generation], workers: Sequence[int], 
 def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
     """Return the ranks that `workers` run, in order. `ranks` lists the worker of each rank."""
     wanted, found = frozenset(workers), list[int]()
-    for start in range(0, len(ranks) if wanted else 0, STRETCH):
-        some = ranks[start : start + STRETCH]
+    for start in range(0, len(ranks) if wanted else 0, CHUNK_RANKS):
+        some = ranks[start : start + CHUNK_RANKS]
         if not wanted.isdisjoint(some):
             found += compress(count(start), map(wanted.__contains__, some))
     return found
@@ -34,8 +34,8 @@ def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
 def changed_ranks(before: Sequence[int | None], after: Sequence[int]) -> list[int]:
     """Return the ranks whose worker differs between two assignments of the same size."""
     found = list[int]()
-    for start in range(0, len(after), STRETCH):
-        old, new = before[start : start + STRETCH], after[start : start + STRETCH]
+    for start in range(0, len(after), CHUNK_RANKS):
+        old, new = before[start : start + CHUNK_RANKS], after[start : start + CHUNK_RANKS]
         if old != new:
             found += compress(count(start), map(ne, old, new))
     return found

@@ -19,8 +19,8 @@ class MemberTimes:
     arrive and merged on demand. Times never decrease.
     """
 
-    _told: dict[int, None] = field(default_factory=dict)  # in order of first report
-    _verdicts: list[tuple[Collection[int], Mapping[int, float], Mapping[int, float], float]] = field(
+    _reported: dict[int, None] = field(default_factory=dict)  # in order of first report
+    _votes: list[tuple[Collection[int], Mapping[int, float], Mapping[int, float], float]] = field(
         default_factory=list
     )
     _received: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -34,17 +34,17 @@ class MemberTimes:
         at_s: float,
     ) -> None:
         """Record vote timings. Only the entries for `workers` in the two mappings are used."""
-        self._told.update(dict.fromkeys(workers))
-        self._verdicts.append((set(workers), connect_s, vote_s, at_s))
+        self._reported.update(dict.fromkeys(workers))
+        self._votes.append((set(workers), connect_s, vote_s, at_s))
 
     def received(self, worker: int, facts: dict[str, Any]) -> None:
         """Record that a replacement has received its state."""
-        self._told[worker] = None
+        self._reported[worker] = None
         self._received.setdefault(worker, {}).update(facts)
 
     def resumed(self, ranks: Mapping[int, int], at_s: float) -> None:
         """Record that members have resumed. `ranks` maps workers to ranks."""
-        self._told.update(dict.fromkeys(ranks))
+        self._reported.update(dict.fromkeys(ranks))
         self._resumed.append((ranks, at_s))
 
     def slowest(self, count: int) -> list[dict[str, Any]]:
@@ -56,29 +56,33 @@ class MemberTimes:
             since_s = at_s
             for worker in ranks:  # in place: thousands may have resumed separately at the same time
                 last.setdefault(worker, at_s)
-        asked = self._received.keys() | last.keys() if len(last) >= count else self._told.keys()
+        asked = self._received.keys() | last.keys() if len(last) >= count else self._reported.keys()
         found = heapq.nlargest(
             count,
-            [worker for worker in self._told if worker in asked],
+            [worker for worker in self._reported if worker in asked],
             key=lambda worker: (worker in self._received, last.get(worker, -1.0)),
         )
         return [{"worker": worker, **self._of(worker)} for worker in found]
 
     def _of(self, worker: int) -> dict[str, Any]:
-        told: dict[str, Any] = {}
-        for workers, connect_s, vote_s, at_s in self._verdicts:
+        reports: dict[str, Any] = {}
+        for workers, connect_s, vote_s, at_s in self._votes:
             if worker in workers:
-                told |= {"connect_s": connect_s[worker], "vote_s": vote_s.get(worker, 0.0), "voted_s": at_s}
-        told |= self._received.get(worker, {})
+                reports |= {
+                    "connect_s": connect_s[worker],
+                    "vote_s": vote_s.get(worker, 0.0),
+                    "voted_s": at_s,
+                }
+        reports |= self._received.get(worker, {})
         for ranks, at_s in self._resumed:
             if worker in ranks:
-                told |= {"rank": ranks[worker], "resumed_s": at_s}
-        return told
+                reports |= {"rank": ranks[worker], "resumed_s": at_s}
+        return reports
 
 
 CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration")
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
-KEPT_MEMBERS = 16  # members whose individual timings are stored
+MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",
     "moved",
@@ -149,13 +153,13 @@ class Incident:
     published_then: int | None = None  # `published` when progress was first checked
     members: MemberTimes = field(default_factory=MemberTimes)
 
-    def lose(self, victim: Victim, *, played: bool) -> None:
+    def add_victim(self, victim: Victim, *, ran_rank: bool) -> None:
         """Add a victim. If it was running a rank, its failure supersedes a migration or failure report as the
         cause.
         """
         if any(known.worker == victim.worker for known in self.victims):
             return
-        if played and self.cause in WITHOUT_LOSS:
+        if ran_rank and self.cause in WITHOUT_LOSS:
             self.cause, self.reason = victim.cause, victim.reason
             self.victims.insert(0, victim)
         else:
@@ -170,10 +174,10 @@ class Incident:
         self.members = MemberTimes()
         self.published_then = None
         if self.resolution in ("", "same_map", "moved"):
-            calm = "moved" if self.cause == "migration" and generation.donors else "same_map"
-            self.resolution = calm if self.cause in WITHOUT_LOSS else "rebuilt"
+            lossless = "moved" if self.cause == "migration" and generation.donors else "same_map"
+            self.resolution = lossless if self.cause in WITHOUT_LOSS else "rebuilt"
 
-    def learn_verdict(self, event: NodeRecoveryPlanned, workers: Sequence[int], now_s: float) -> None:
+    def record_plan(self, event: NodeRecoveryPlanned, workers: Sequence[int], now_s: float) -> None:
         """Record a recovery plan. `workers` are the event's valid members, at least one."""
         self.connect_s = max(self.connect_s, *map(event.connected_s.__getitem__, workers))
         self.vote_s = max(self.vote_s, *(event.voted_s.get(worker, 0.0) for worker in workers))
@@ -183,20 +187,22 @@ class Incident:
         self.steps_recomputed = max(self.steps_recomputed, again)
         self.bit_exact = self.bit_exact and event.bit_exact
 
-    def learn_transfer(self, event: StateReceived, now_s: float) -> None:
+    def record_transfer(self, event: StateReceived, now_s: float) -> None:
         self.transfer_s = max(self.transfer_s, event.transfer_s)
         if (event.generation, event.worker) not in self.received:
             self.received.add((event.generation, event.worker))
             self.transfer_bytes += event.bytes
-            told = {"transfer_s": event.transfer_s, "received_s": self._since_announced(now_s)}
-            self.members.received(event.worker, told | {"bytes": event.bytes, "sources": list(event.sources)})
+            reports = {"transfer_s": event.transfer_s, "received_s": self._since_announced(now_s)}
+            self.members.received(
+                event.worker, reports | {"bytes": event.bytes, "sources": list(event.sources)}
+            )
         self.bit_exact = self.bit_exact and event.bit_exact
 
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""
         self.bit_exact, self.inexact_reason = False, self.inexact_reason or reason
 
-    def learn_resumed(self, ranks: Mapping[int, int], now_s: float) -> None:
+    def record_resumed(self, ranks: Mapping[int, int], now_s: float) -> None:
         """Record that members have resumed. `ranks` maps workers to ranks."""
         self.members.resumed(ranks, self._since_announced(now_s))
 
@@ -218,14 +224,14 @@ class Incident:
         """
         detect = max(0.0, self.opened_s - self.first_evidence_s)
         decide = 0.0 if self.announced_s is None else self.announced_s - self.opened_s
-        told = {"connect": self.connect_s, "vote": self.vote_s, "transfer": self.transfer_s}
+        reports = {"connect": self.connect_s, "vote": self.vote_s, "transfer": self.transfer_s}
         left = 0.0
         if self.closed_s is not None and self.announced_s is not None:
             left = self.closed_s - self.announced_s
-            for name, seconds in told.items():
-                told[name] = min(seconds, left)
-                left -= told[name]
-        return {"detect": detect, "decide": decide, **told, "resume": left}
+            for name, seconds in reports.items():
+                reports[name] = min(seconds, left)
+                left -= reports[name]
+        return {"detect": detect, "decide": decide, **reports, "resume": left}
 
     def total_s(self) -> float | None:
         """Return the seconds from first evidence until training resumed, or None while the incident is open."""
@@ -271,7 +277,7 @@ class Incident:
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
             "resolution": self.resolution,
             **({"would": dict(self.would)} if self.would else {}),
-            "members": self.members.slowest(KEPT_MEMBERS) if self.closed_s is not None else [],
+            "members": self.members.slowest(MAX_MEMBER_TIMES) if self.closed_s is not None else [],
         }
 
 

@@ -19,7 +19,7 @@ class JobConfig:
         expects_init: The script is known to call `keepstep.init()`. Otherwise spares start after a rank calls
             it.
         spare_timeout_s: How long a vacant rank waits for a worker before the job exits with code 75.
-        complaint_grace_s: How long to wait for a worker death that would explain a failure report.
+        report_grace_s: How long to wait for a worker death that would explain a failure report.
         gather_s: How long to collect deaths into one generation.
         refill_delay_s: Delay between resuming training and starting new spares.
         agent_wait_s: How long an agent may take to reconnect, for example after a controller restart.
@@ -27,7 +27,7 @@ class JobConfig:
         setup_steps: Published steps after which a failure replaces one rank instead of restarting all.
         spare_check_s: Interval between an idle spare's self-tests; 0 runs only the initial one.
         spare_check_timeout_s: Time limit of a self-test.
-        least_link_bytes_per_s: Minimum bandwidth of a spare's node.
+        min_link_bytes_per_s: Minimum bandwidth of a spare's node.
         spare_memory_bytes: Memory limit of a hot spare; 0 means no limit.
         observe: Log decisions without acting on them.
         nodes: Nodes that must join before the job starts, not counting spare-only nodes.
@@ -52,13 +52,13 @@ class JobConfig:
     default_restart_budget: bool = False
     expects_init: bool = True
     spare_timeout_s: float = 600.0
-    complaint_grace_s: float = 0.15
+    report_grace_s: float = 0.15
     gather_s: float = 0.01
     refill_delay_s: float = 0.5
-    waiting_say_s: float = 30.0
+    wait_log_interval_s: float = 30.0
     stop_grace_s: float = 10.0
     exit_wait_s: float = 10.0
-    park_grace_s: float = 10.0
+    idle_grace_s: float = 10.0
     agent_wait_s: float = 30.0
     finish_grace_s: float = 1.0
     setup_steps: int = 2
@@ -67,7 +67,7 @@ class JobConfig:
     same_map_limit: int = 10
     spare_check_s: float = 3600.0
     spare_check_timeout_s: float = 60.0
-    least_link_bytes_per_s: int = 10_000_000
+    min_link_bytes_per_s: int = 10_000_000
     spare_memory_bytes: int = 0
     observe: bool = False
     nodes: int = 1
@@ -97,18 +97,18 @@ class JobConfig:
             "start_failure_limit": 1,
             "same_map_limit": 1,
         }
-        for name, least in at_least.items():
-            if getattr(self, name) < least:
-                raise ValueError(f"{name} must be at least {least}, not {getattr(self, name)}")
+        for name, minimum in at_least.items():
+            if getattr(self, name) < minimum:
+                raise ValueError(f"{name} must be at least {minimum}, not {getattr(self, name)}")
         for name in (
             "spare_timeout_s",
-            "complaint_grace_s",
+            "report_grace_s",
             "gather_s",
             "refill_delay_s",
-            "waiting_say_s",
+            "wait_log_interval_s",
             "stop_grace_s",
             "exit_wait_s",
-            "park_grace_s",
+            "idle_grace_s",
             "agent_wait_s",
             "finish_grace_s",
             "node_grace_s",
@@ -124,5 +124,5 @@ class JobConfig:
                 raise ValueError(f"{name} must be a finite number of seconds, not {getattr(self, name)}")
         if self.replace_unit not in ("rank", "node"):
             raise ValueError(f"replace_unit must be rank or node, not {self.replace_unit!r}")
-        if self.waiting_say_s == 0:
-            raise ValueError("waiting_say_s must be above 0")
+        if self.wait_log_interval_s == 0:
+            raise ValueError("wait_log_interval_s must be above 0")

@@ -24,23 +24,23 @@ from keepstep.core.actions import (
 )
 from keepstep.core.policy.engine import PolicyBook
 from keepstep.core.replicas.comparison import ComparisonState
-from keepstep.core.replicas.fingerprints import FingerprintBook
+from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaBook
 from keepstep.core.state.backfill import FillBook
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.membership import Membership, Standing, Worker
-from keepstep.core.state.migrations import Moves
-from keepstep.core.state.nodes import Link, NodeFacts, Reach
-from keepstep.core.state.preemptions import BorrowBook
-from keepstep.core.state.rank_index import NodePlayers
+from keepstep.core.state.membership import Membership, Worker, WorkerStage
+from keepstep.core.state.migrations import Migrations
+from keepstep.core.state.nodes import Link, NodeState, PeerDirectory
+from keepstep.core.state.preemptions import Preemptions
+from keepstep.core.state.rank_index import RankIndex
 from keepstep.core.state.restarts import Restarts
-from keepstep.core.state.spares import LinkBook, SpareMark
+from keepstep.core.state.spares import BandwidthResults, SpareTest
 from keepstep.core.types import Generation
 
 
 @dataclass(slots=True, kw_only=True)
-class Complaint:
+class FailureReport:
     """The first failure report for the newest generation, to be acted on at `until_s`.
 
     `failed_s` is when the failure happened. It can be long before `seen_s` if the controller was down.
@@ -55,17 +55,17 @@ class Complaint:
 
 @dataclass(slots=True, kw_only=True)
 class Waiting:
-    """Something that the job is waiting for. It is logged again at `next_say_s` and times out at `until_s`."""
+    """Something that the job is waiting for. It is logged again at `next_log_s` and times out at `until_s`."""
 
     what: str
     since_s: float
-    next_say_s: float
+    next_log_s: float
     until_s: float | None
-    said_s: float = 0.0
+    logged_s: float = 0.0
 
 
 @dataclass(slots=True, kw_only=True)
-class Ending:
+class PendingExit:
     """A pending exit with `exit_code`, no later than `until_s`.
 
     `awaits` is the worker whose exit status becomes the job's, if any. For `by`, see `JobState.end`.
@@ -79,7 +79,7 @@ class Ending:
 
 
 @dataclass(slots=True, kw_only=True)
-class Telling:
+class BroadcastState:
     """What agents were last sent (`known`), and when to send them changes (`due_s`)."""
 
     known: Announce | None = None
@@ -96,7 +96,7 @@ class JobState:
     config: JobConfig
     members: Membership = field(default_factory=Membership)
     generations: list[Generation] = field(default_factory=list)
-    fingerprints: FingerprintBook = field(default_factory=FingerprintBook)
+    fingerprints: FingerprintHistory = field(default_factory=FingerprintHistory)
     actions: list[Action] = field(default_factory=list)
     begun: bool = False
     # No generation is in effect, and all ranks must start from the top of the script.
@@ -109,60 +109,60 @@ class JobState:
     incident_count: int = 0
     resumed: set[int] = field(default_factory=set)
     gather_until_s: float | None = None
-    park_until_s: float | None = None
-    complaint: Complaint | None = None
+    idle_until_s: float | None = None
+    failure_report: FailureReport | None = None
     waiting: Waiting | None = None
     refill_at_s: float | None = None
     restarts: Restarts = field(default_factory=Restarts)
     start_failures: int = 0
-    rehearsal_failures: int = 0  # since a spare last became hot
+    warmup_failures: int = 0  # since a spare last became hot
     same_map_streak: int = 0
     same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
     last_exit_code: int = 1
     finishing: bool = False
-    judged: int = -1  # the newest generation whose recovery plan is known
+    last_plan_generation: int = -1  # the newest generation whose recovery plan is known
     final_step: int = 0  # total number of steps; 0 while unknown
     # Rank -> worker that died after the last step and cannot be replaced, because its peers have exited.
     cut_short: dict[int, int] = field(default_factory=dict)
     release_at_s: float | None = None
     status_until_s: float | None = None
-    ending: Ending | None = None
-    stopping: Ending | None = None
+    ending: PendingExit | None = None
+    stopping: PendingExit | None = None
     over: EndJob | None = None
     absent: set[str] = field(default_factory=set)  # nodes yet to rejoin a restarted controller
     absent_until_s: float | None = None
     ledger_lost: bool = False
     awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
-    spare_marks: dict[int, SpareMark] = field(default_factory=dict)
-    links: LinkBook = field(default_factory=LinkBook)
-    telling: Telling = field(default_factory=Telling)
+    spare_tests: dict[int, SpareTest] = field(default_factory=dict)
+    links: BandwidthResults = field(default_factory=BandwidthResults)
+    broadcast: BroadcastState = field(default_factory=BroadcastState)
     replicas: ReplicaBook = field(default_factory=lambda: ReplicaBook(0))
-    nodes: dict[str, NodeFacts] = field(default_factory=dict)
-    reach: Reach = field(default_factory=Reach)
-    looked_s: float = 0.0  # when suspect nodes were last checked
+    nodes: dict[str, NodeState] = field(default_factory=dict)
+    peer_directory: PeerDirectory = field(default_factory=PeerDirectory)
+    checked_s: float = 0.0  # when suspect nodes were last checked
     watch_due_s: float | None = None  # when their next check was due
     suspected: set[str] = field(default_factory=set)
-    keepers: dict[str, str] = field(default_factory=dict)  # node -> its backup node
+    backup_nodes: dict[str, str] = field(default_factory=dict)  # node -> its backup node
     shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
     ever: set[int] = field(default_factory=set)  # members of any generation so far
     _map: tuple[Generation | None, dict[int, int]] = (None, {})
     _gone: tuple[object, list[int]] = (None, [])
     _member_nodes: tuple[object, set[str]] = (None, set())
-    _players: NodePlayers = field(default_factory=NodePlayers)
+    _rank_index: RankIndex = field(default_factory=RankIndex)
     _spares: tuple[object, list[Worker]] = (None, [])
-    _twins: tuple[int, dict[str, list[int]]] = (-1, {})
-    unkept: dict[int, str] = field(default_factory=dict)  # worker -> why it has no backup
+    _replica_sets: tuple[int, dict[str, list[int]]] = (-1, {})
+    missing_backups: dict[int, str] = field(default_factory=dict)  # worker -> why it has no backup
     self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> failed check -> reason
-    twins_differ: str = ""
+    divergence: str = ""
     comparisons: ComparisonState = field(default_factory=ComparisonState)
-    moves: Moves = field(default_factory=Moves)
-    fill: FillBook = field(default_factory=FillBook)
-    borrowing: BorrowBook = field(default_factory=BorrowBook)
+    moves: Migrations = field(default_factory=Migrations)
+    fill: FillBook = field(default_factory=FillBook)  # backfill jobs
+    preemptions: Preemptions = field(default_factory=Preemptions)
     spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
-    own_ends: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
+    announced_exits: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
     policy: PolicyBook = field(init=False)
-    policy_barred: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
+    policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
     def __post_init__(self) -> None:
         self.policy = PolicyBook(self.config.policy)
@@ -176,10 +176,10 @@ class JobState:
 
     def is_member(self, worker: int) -> bool:
         """Return whether the worker belongs to the generation in effect."""
-        return not self.restarting and worker in self.places
+        return not self.restarting and worker in self.member_ranks
 
     @property
-    def places(self) -> dict[int, int]:
+    def member_ranks(self) -> dict[int, int]:
         """Map of each member of the newest generation to the rank that it runs or, as a donor, holds."""
         newest = self.newest
         if self._map[0] is not newest:
@@ -190,14 +190,17 @@ class JobState:
             self._map = (newest, found)
         return self._map[1]
 
-    def forget_places(self) -> None:
+    def invalidate_members(self) -> None:
         """Clear the cached membership after a donor has retired. The generation still lists it."""
         self._map, self._gone = (None, {}), (None, [])
 
     def forget_shards(self) -> None:
         """Clear the known shards when all ranks restart."""
         self.shards.clear()
-        self._twins = (-1, {})  # this cache is keyed by the number of shards, which may be the same again
+        self._replica_sets = (
+            -1,
+            {},
+        )  # this cache is keyed by the number of shards, which may be the same again
 
     def gone(self) -> list[int]:
         """Return the members of the newest generation that have exited or are being killed."""
@@ -205,37 +208,39 @@ class JobState:
             return []
         key = (self.members.version, self.newest.number)
         if self._gone[0] != key:
-            useless = [worker.number for worker in self.members.useless() if worker.number in self.places]
-            self._gone = (key, sorted(useless, key=self.places.__getitem__))
+            inactive = [
+                worker.number for worker in self.members.inactive() if worker.number in self.member_ranks
+            ]
+            self._gone = (key, sorted(inactive, key=self.member_ranks.__getitem__))
         return self._gone[1]
 
     def rank_of(self, worker: int) -> int | None:
-        return self.places.get(worker)
+        return self.member_ranks.get(worker)
 
     def spares(self) -> list[Worker]:
         """Return the idle workers that can take a rank, best first. Former members are excluded."""
         avoided = self.suspected | self.moves.draining.keys()
         key = (self.members.version, len(self.generations), frozenset(avoided), self.fill.version)
         if self._spares[0] != key:
-            parked = self.members.spares(self.ever)
-            lent = self.fill.borrowed
+            idle = self.members.spares(self.ever)
+            occupied = self.fill.by_slot
             self._spares = (
                 key,
-                [s for s in parked if s.node not in avoided and (s.node, s.slot) not in lent],
+                [s for s in idle if s.node not in avoided and (s.node, s.slot) not in occupied],
             )
         return self._spares[1]
 
-    def borrowed_spares(self) -> list[Worker]:
+    def backfill_blocked_spares(self) -> list[Worker]:
         """Return the idle workers that would be available if a backfill job were not using their slots."""
-        lent, avoided = self.fill.borrowed, self.suspected | self.moves.draining.keys()
-        parked = self.members.spares(self.ever) if lent else []
-        return [s for s in parked if (s.node, s.slot) in lent and s.node not in avoided]
+        occupied, avoided = self.fill.by_slot, self.suspected | self.moves.draining.keys()
+        idle = self.members.spares(self.ever) if occupied else []
+        return [s for s in idle if (s.node, s.slot) in occupied and s.node not in avoided]
 
     def reserves(self) -> list[Worker]:
         """Return the idle workers that can take a rank now or after a backfill job is evicted."""
-        return [*self.spares(), *self.borrowed_spares()]
+        return [*self.spares(), *self.backfill_blocked_spares()]
 
-    def suspects(self) -> list[NodeFacts]:
+    def suspects(self) -> list[NodeState]:
         """Return the nodes whose agents are disconnected or missing heartbeats."""
         return [self.nodes[name] for name in sorted(self.suspected)]
 
@@ -244,11 +249,11 @@ class JobState:
         free, avoided = self.members.free_slots(), self.suspected | self.moves.draining.keys()
         return [slot for slot in free if slot[0] not in avoided] if avoided else free
 
-    def link(self, node: NodeFacts, link: Link) -> None:
+    def link(self, node: NodeState, link: Link) -> None:
         """Set the connection state of a node's agent."""
         node.link = link
         (self.suspected.add if node.suspect else self.suspected.discard)(node.name)
-        self.reach.changed(node)
+        self.peer_directory.changed(node)
 
     def has_workers(self, node: str) -> bool:
         return bool(self.members.of_node(node))
@@ -264,7 +269,7 @@ class JobState:
             return set()
         if self._member_nodes[0] != (key := (newest.number, len(retired))):
             donors = [workers.get(donor) for donor in newest.donors if donor not in retired]
-            nodes = self._players.nodes_of(newest.ranks, workers)
+            nodes = self._rank_index.nodes_of(newest.ranks, workers)
             self._member_nodes = (key, nodes.union(donor.node for donor in donors if donor is not None))
         return self._member_nodes[1]
 
@@ -272,21 +277,21 @@ class JobState:
         """Return the node that runs a rank, or "" if the rank is vacant."""
         newest = self.newest
         worker = self.members.workers.get(newest.ranks[rank]) if newest is not None else None
-        return worker.node if worker is not None and worker.useful else ""
+        return worker.node if worker is not None and worker.active else ""
 
-    def twins_of(self, rank: int) -> list[int]:
+    def replicas_of(self, rank: int) -> list[int]:
         """Return the other ranks that are known to hold the same shard."""
         shard = self.shards.get(rank)
         return [] if shard is None else [one for one in self.ranks_with_shard(shard) if one != rank]
 
     def ranks_with_shard(self, shard: str) -> list[int]:
         """Return the replica set of a known shard."""
-        if self._twins[0] != len(self.shards):
+        if self._replica_sets[0] != len(self.shards):
             groups: dict[str, list[int]] = {}
             for one, identity in sorted(self.shards.items()):
                 groups.setdefault(identity, []).append(one)
-            self._twins = (len(self.shards), groups)
-        return self._twins[1][shard]
+            self._replica_sets = (len(self.shards), groups)
+        return self._replica_sets[1][shard]
 
     def name(self, worker: int) -> str:
         """Format a worker for messages: "rank 2: worker 7" or "spare worker 9"."""
@@ -295,7 +300,7 @@ class JobState:
 
     # ---- operations ------------------------------------------------------------------------------
 
-    def say(self, text: str, level: str = "info") -> None:
+    def log(self, text: str, level: str = "info") -> None:
         self.actions.append(Log(text=text, level=level))
 
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
@@ -330,7 +335,7 @@ class JobState:
     def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
         worker = self.members.workers[number]
         if worker.alive:
-            worker.standing = Standing.ENDING
+            worker.stage = WorkerStage.ENDING
             self.actions.append(KillWorker(worker=number, reason=reason, grace_s=grace_s, signal=signal))
 
     def release(self, workers: tuple[int, ...]) -> None:
@@ -340,9 +345,9 @@ class JobState:
 
     def stand_by(self, worker: Worker) -> None:
         """Tell an idle spare to warm up, as a rank other than 0 if there is one."""
-        if worker.stood_by or self.spares_stay_warm:
+        if worker.told_to_warm_up or self.spares_stay_warm:
             return
-        worker.stood_by = True
+        worker.told_to_warm_up = True
         others = max(1, self.config.world_size - 1)
         rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))
@@ -365,11 +370,11 @@ class JobState:
         else:
             kind = "incident_phase"
         if victim is not None:
-            self.incident.lose(victim, played=not self._is_awaited(victim))
+            self.incident.add_victim(victim, ran_rank=not self._is_pending_target(victim))
         self.persist(kind, self.incident.body())
         return self.incident
 
-    def _is_awaited(self, victim: Victim) -> bool:
+    def _is_pending_target(self, victim: Victim) -> bool:
         """Return whether the victim is the target of a pending switch, whose source still runs the rank."""
         newest = self.newest
         return (
@@ -396,6 +401,6 @@ class JobState:
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
         self.persist("end", {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by})
-        self.say(reason, "info" if exit_code == 0 else "error")
+        self.log(reason, "info" if exit_code == 0 else "error")
         self.over = EndJob(exit_code=exit_code, reason=reason)
         self.actions.append(self.over)

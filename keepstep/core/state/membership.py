@@ -13,29 +13,29 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from keepstep.core.state.launch import LaunchState
-from keepstep.core.state.nodes import natural
+from keepstep.core.state.nodes import natural_key
 
 
-class Standing(enum.StrEnum):
-    """The lifecycle stage of a worker."""
+class WorkerStage(enum.StrEnum):
+    """The lifecycle stage of a worker. The values appear in `status` output as "standing"."""
 
     STARTING = "starting"  # requested, but has not reached init()
-    PARKED = "parked"  # idle: a spare that can take a rank
-    PLAYING = "playing"  # a member of a generation
+    IDLE = "parked"  # idle: a spare that can take a rank
+    RUNNING = "playing"  # a member of a generation
     ENDING = "ending"  # being killed, or released; still occupies its slot
     EXITED = "exited"
 
 
-_USEFUL = (Standing.STARTING, Standing.PARKED, Standing.PLAYING)
-_ALIVE = (*_USEFUL, Standing.ENDING)
+_ACTIVE = (WorkerStage.STARTING, WorkerStage.IDLE, WorkerStage.RUNNING)
+_ALIVE = (*_ACTIVE, WorkerStage.ENDING)
 
 
 class Worker:
     """One worker process, from its start request until it exits. `status` is its exit status, if known."""
 
     __slots__ = (
-        "_crowd",
-        "_standing",
+        "_membership",
+        "_stage",
         "finished",
         "node",
         "number",
@@ -46,7 +46,7 @@ class Worker:
         "slot",
         "status",
         "step",
-        "stood_by",
+        "told_to_warm_up",
     )
 
     def __init__(self, *, number: int, node: str, slot: int) -> None:
@@ -55,59 +55,59 @@ class Worker:
         self.slot = slot
         self.readiness = ""
         self.pid = 0  # unknown until it is idle
-        self.stood_by = False
+        self.told_to_warm_up = False
         self.step = 0
         self.status: int | None = None
         self.phase = ""  # phase of its main thread at exit
         self.finished = False
         self.released = False
-        self._standing = Standing.STARTING
-        self._crowd: Membership | None = None
+        self._stage = WorkerStage.STARTING
+        self._membership: Membership | None = None
 
     def __repr__(self) -> str:
-        return f"Worker({self.number} on {self.node}/{self.slot}, {self._standing})"
+        return f"Worker({self.number} on {self.node}/{self.slot}, {self._stage})"
 
     @property
-    def standing(self) -> Standing:
-        return self._standing
+    def stage(self) -> WorkerStage:
+        return self._stage
 
-    @standing.setter
-    def standing(self, standing: Standing) -> None:
-        before, self._standing = self._standing, standing
-        if self._crowd is not None and before is not standing:
-            self._crowd.moved(self, before)
+    @stage.setter
+    def stage(self, stage: WorkerStage) -> None:
+        before, self._stage = self._stage, stage
+        if self._membership is not None and before is not stage:
+            self._membership.moved(self, before)
 
     @property
     def alive(self) -> bool:
-        return self._standing is not Standing.EXITED
+        return self._stage is not WorkerStage.EXITED
 
     @property
-    def useful(self) -> bool:
+    def active(self) -> bool:
         """Whether it is alive and not being shut down."""
-        return self._standing in _USEFUL
+        return self._stage in _ACTIVE
 
-    def join(self, crowd: Membership) -> None:
-        """Report all later changes of `standing` to `crowd`."""
-        self._crowd = crowd
+    def join(self, membership: Membership) -> None:
+        """Report all later changes of `stage` to `membership`."""
+        self._membership = membership
 
 
 @dataclass(slots=True)
 class Membership:
     """All slots and workers of one job. Worker numbers increase and are never reused.
 
-    `version` changes with any worker's `standing`, and `living_version` when a worker starts or exits.
+    `version` changes with any worker's `stage`, and `alive_version` when a worker starts or exits.
     """
 
     slots: dict[str, int] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     next_number: int = 0
     version: int = 0
-    living_version: int = 0
-    late: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
+    alive_version: int = 0
+    spare_nodes: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
     ordinals: dict[str, int] = field(default_factory=dict)  # node ranks set by the user
     ranks_per_node: int = 0  # slots from this index on are also used last; 0: no limit
-    _by_standing: dict[Standing, dict[int, Worker]] = field(
-        default_factory=lambda: {standing: {} for standing in Standing}
+    _by_stage: dict[WorkerStage, dict[int, Worker]] = field(
+        default_factory=lambda: {stage: {} for stage in WorkerStage}
     )
     _of_node: dict[str, dict[int, Worker]] = field(default_factory=dict)  # live workers only
     _taken: dict[str, Counter[int]] = field(default_factory=dict)  # node -> slot -> live workers on it
@@ -140,22 +140,22 @@ class Membership:
     def adopt(self, worker: Worker) -> None:
         self.workers[worker.number] = worker
         self.next_number = max(self.next_number, worker.number + 1)
-        self._by_standing[worker.standing][worker.number] = worker
+        self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
         self._settle(worker)
         worker.join(self)
 
-    def moved(self, worker: Worker, before: Standing) -> None:
-        """Update the indexes after a worker's `standing` has changed."""
-        self._by_standing[before].pop(worker.number, None)
-        self._by_standing[worker.standing][worker.number] = worker
+    def moved(self, worker: Worker, before: WorkerStage) -> None:
+        """Update the indexes after a worker's `stage` has changed."""
+        self._by_stage[before].pop(worker.number, None)
+        self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
-        if Standing.EXITED in (before, worker.standing):
+        if WorkerStage.EXITED in (before, worker.stage):
             self._settle(worker)
 
     def _settle(self, worker: Worker) -> None:
         """Update the per-node indexes after a worker has started or exited."""
-        self.living_version += 1
+        self.alive_version += 1
         here = self._of_node.setdefault(worker.node, {})
         if worker.alive == (worker.number in here):
             return
@@ -176,14 +176,14 @@ class Membership:
         """
         failed = self.failed_checks
         lost = frozenset(self.quarantined)
-        key = (self.living_version, self._offers, len(self.late), sum(failed.values()), lost)
+        key = (self.alive_version, self._offers, len(self.spare_nodes), sum(failed.values()), lost)
         if self._free[0] != key:
-            nothing: Counter[int] = Counter()
-            taken = {node: self._taken.get(node, nothing) for node in self.slots}
-            having = [n for n, slots in self.slots.items() if len(taken[n]) < slots or n in self._shrunk]
+            empty: Counter[int] = Counter()
+            taken = {node: self._taken.get(node, empty) for node in self.slots}
+            with_room = [n for n, slots in self.slots.items() if len(taken[n]) < slots or n in self._shrunk]
             free = [
                 (node, slot)
-                for node in sorted(having, key=self._node_key)
+                for node in sorted(with_room, key=self._node_key)
                 for slot in range(self.slots[node])
                 if slot not in taken[node] and (node, slot) not in lost
             ]
@@ -193,7 +193,7 @@ class Membership:
     def by_name(self) -> list[str]:
         """Return the nodes in natural order (node2 before node10)."""
         if self._names[0] != self._offers:
-            self._names = (self._offers, sorted(self.slots, key=natural))
+            self._names = (self._offers, sorted(self.slots, key=natural_key))
         return self._names[1]
 
     def node_order(self) -> list[str]:
@@ -201,54 +201,54 @@ class Membership:
         return sorted(self.slots, key=self._node_key)
 
     def _node_key(self, node: str) -> tuple[object, ...]:
-        return (node in self.late, self.ordinals.get(node, len(self.slots)), natural(node))
+        return (node in self.spare_nodes, self.ordinals.get(node, len(self.slots)), natural_key(node))
 
     def for_spares(self, node: str, slot: int) -> bool:
-        return node in self.late or 0 < self.ranks_per_node <= slot
+        return node in self.spare_nodes or 0 < self.ranks_per_node <= slot
 
     def of_node(self, node: str) -> list[Worker]:
         """Return the live workers of a node."""
         return sorted(self._of_node.get(node, {}).values(), key=lambda worker: worker.number)
 
-    def useful(self) -> list[Worker]:
-        return self._standing_in(_USEFUL)
+    def active(self) -> list[Worker]:
+        return self._in_stages(_ACTIVE)
 
-    def useless(self) -> list[Worker]:
+    def inactive(self) -> list[Worker]:
         """Return the workers that have exited or are being shut down."""
-        return self._standing_in((Standing.ENDING, Standing.EXITED))
+        return self._in_stages((WorkerStage.ENDING, WorkerStage.EXITED))
 
-    def useful_count(self) -> int:
-        return sum(len(self._by_standing[standing]) for standing in _USEFUL)
+    def active_count(self) -> int:
+        return sum(len(self._by_stage[stage]) for stage in _ACTIVE)
 
     def alive(self) -> list[Worker]:
-        return self._standing_in(_ALIVE)
+        return self._in_stages(_ALIVE)
 
     def alive_count(self) -> int:
-        return sum(len(self._by_standing[standing]) for standing in _ALIVE)
+        return sum(len(self._by_stage[stage]) for stage in _ALIVE)
 
-    def alive_but(self, those: Set[int]) -> list[Worker]:
+    def alive_except(self, those: Set[int]) -> list[Worker]:
         """Return the live workers whose numbers are not in `those`."""
-        others = [self._by_standing[standing].keys() - those for standing in _ALIVE]
+        others = [self._by_stage[stage].keys() - those for stage in _ALIVE]
         return [self.workers[number] for number in sorted(chain(*others))]
 
-    def playing_among(self, numbers: Iterable[int]) -> int:
+    def count_running(self, numbers: Iterable[int]) -> int:
         """Return how many of these workers run a rank."""
-        return len(self._by_standing[Standing.PLAYING].keys() & numbers)
+        return len(self._by_stage[WorkerStage.RUNNING].keys() & numbers)
 
     def starting(self) -> list[Worker]:
-        return self._standing_in((Standing.STARTING,))
+        return self._in_stages((WorkerStage.STARTING,))
 
     def waiting_count(self) -> int:
         """Return the number of starting and idle workers."""
-        return len(self._by_standing[Standing.STARTING]) + len(self._by_standing[Standing.PARKED])
+        return len(self._by_stage[WorkerStage.STARTING]) + len(self._by_stage[WorkerStage.IDLE])
 
-    def parked_count(self) -> int:
-        return len(self._by_standing[Standing.PARKED])
+    def idle_count(self) -> int:
+        return len(self._by_stage[WorkerStage.IDLE])
 
     def spares(self, fenced: Collection[int] = ()) -> list[Worker]:
         """Return the idle workers that can take a rank: hot before warm, then oldest first."""
-        parked = [w for w in self._by_standing[Standing.PARKED].values() if w.number not in fenced]
-        return sorted(parked, key=lambda worker: (worker.readiness != "hot", worker.number))
+        idle = [w for w in self._by_stage[WorkerStage.IDLE].values() if w.number not in fenced]
+        return sorted(idle, key=lambda worker: (worker.readiness != "hot", worker.number))
 
     def in_slot_order(self, workers: Iterable[Worker]) -> list[Worker]:
         nodes = {node: index for index, node in enumerate(self.node_order())}
@@ -261,6 +261,6 @@ class Membership:
             ),
         )
 
-    def _standing_in(self, standings: Collection[Standing]) -> list[Worker]:
-        found = [worker for standing in standings for worker in self._by_standing[standing].values()]
-        return sorted(found, key=lambda worker: worker.number) if len(standings) > 1 else found
+    def _in_stages(self, stages: Collection[WorkerStage]) -> list[Worker]:
+        found = [worker for stage in stages for worker in self._by_stage[stage].values()]
+        return sorted(found, key=lambda worker: worker.number) if len(stages) > 1 else found

@@ -22,7 +22,7 @@ class Stage(enum.StrEnum):
 
 
 @dataclass(slots=True, kw_only=True)
-class Move:
+class Migration:
     """The migration of one rank from `source` to `target`. Migrations with the same `unit` switch together."""
 
     rank: int
@@ -34,7 +34,7 @@ class Move:
     asked_s: float = 0.0
     target: int | None = None
     stage: Stage = Stage.ASKED
-    lent_in: int = -1  # generation in which the source was told to serve; it stops in the next one
+    serving_generation: int = -1  # generation in which the source was told to serve; it stops in the next one
     address: str = ""
     tries: int = 0
     waits: str = ""  # what it is waiting for, as last logged
@@ -66,10 +66,10 @@ class Move:
 
 
 @dataclass(slots=True)
-class Moves:
+class Migrations:
     """All migrations of a job, by rank. `retired` holds the donors whose rank has moved; they never rejoin."""
 
-    by_rank: dict[int, Move] = field(default_factory=dict)
+    by_rank: dict[int, Migration] = field(default_factory=dict)
     draining: dict[str, str] = field(default_factory=dict)  # node -> reason
     leaving: set[str] = field(default_factory=set)  # drained because their agents are shutting down
     by_policy: set[str] = field(default_factory=set)  # drained by the health policy

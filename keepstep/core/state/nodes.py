@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-PLACE_LABEL = "node_rank"
+NODE_RANK_LABEL = "node_rank"
 UNDATED = -1.0
 SPARE_LABEL = ("keepstep", "spare")  # a node that offers its slots for spares only
 
@@ -26,7 +26,7 @@ class Link(enum.StrEnum):
 
 
 @dataclass(slots=True, kw_only=True)
-class Inquiry:
+class ProbeRound:
     """One round of probes of a node by other nodes. `answers` maps each probing node to its outcome."""
 
     asked: tuple[str, ...]
@@ -39,13 +39,13 @@ class Inquiry:
 
 
 @dataclass(slots=True, kw_only=True)
-class NodeFacts:
+class NodeState:
     """The controller's view of one node.
 
     Attributes:
         since_s: When it left CONNECTED, or UNDATED if that was before this controller started.
         published_then: The published steps at that time.
-        evident_s: When published steps last showed that its ranks are still training.
+        progress_s: When published steps last showed that its ranks are still training.
     """
 
     name: str
@@ -56,12 +56,12 @@ class NodeFacts:
     silent_s: float = 0.0
     published_then: int = 0
     published_seen: int = 0
-    evident_s: float = 0.0
+    progress_s: float = 0.0
     asked_s: float = 0.0
-    told: bool = False  # observe mode: its loss has been logged
+    loss_logged: bool = False  # observe mode: its loss has been logged
     isolated: bool = False  # declared lost while connected, because no other node could reach it
-    inquiry: Inquiry | None = None
-    there: bool = False  # a probe reached its machine
+    probe_round: ProbeRound | None = None
+    reachable: bool = False  # a probe reached its machine
 
     @property
     def suspect(self) -> bool:
@@ -75,11 +75,11 @@ class NodeFacts:
     @property
     def place(self) -> int | None:
         """The node rank set by the user, as in torchrun. None if the node is ordered by name."""
-        text = self.labels.get(PLACE_LABEL, "")
+        text = self.labels.get(NODE_RANK_LABEL, "")
         return int(text) if text.isascii() and text.isdecimal() else None
 
 
-def domain_of(node: NodeFacts | None, levels: Sequence[str]) -> tuple[str, ...]:
+def domain_of(node: NodeState | None, levels: Sequence[str]) -> tuple[str, ...]:
     """Return a node's failure domains, outermost first and ending with the node itself.
 
     A missing label counts as a domain of its own, because nothing is known to be shared.
@@ -95,7 +95,7 @@ def shared_levels(one: tuple[str, ...], other: tuple[str, ...]) -> int:
 
 
 @functools.lru_cache(maxsize=1 << 16)
-def natural(name: str) -> tuple[tuple[int, int | str], ...]:
+def natural_key(name: str) -> tuple[tuple[int, int | str], ...]:
     """Return a sort key that orders node10 after node9."""
     return tuple(
         (0, int(part)) if part.isdecimal() else (1, part) for part in re.split(r"(\d+)", name) if part
@@ -103,10 +103,10 @@ def natural(name: str) -> tuple[tuple[int, int | str], ...]:
 
 
 @dataclass(slots=True, kw_only=True)
-class RollCall:
+class PartitionCheck:
     """Probes that test whether a connected node is partitioned from the others.
 
-    `missing` holds the nodes in `asked` that could not reach it. `others_meet` is True if the first node in
+    `missing` holds the nodes in `asked` that could not reach it. `others_connected` is True if the first node in
     `asked` reached the second.
     """
 
@@ -114,24 +114,24 @@ class RollCall:
     began_s: float
     published: int
     missing: set[str] = field(default_factory=set)
-    others_meet: bool = False
+    others_connected: bool = False
 
 
 @dataclass(slots=True)
-class Reach:
+class PeerDirectory:
     """A cache of agent addresses and connected nodes. Call `changed` after setting a node's link.
 
     `heard` holds the connected nodes by name. It is updated incrementally, because thousands may change at
     once.
     """
 
-    heard: dict[str, NodeFacts] = field(default_factory=dict)
-    roll_calls: dict[str, RollCall] = field(default_factory=dict)  # by probed node
+    heard: dict[str, NodeState] = field(default_factory=dict)
+    partition_checks: dict[str, PartitionCheck] = field(default_factory=dict)  # by probed node
     _current: bool = False
     _peers: dict[str, str] = field(default_factory=dict)
     _connected: frozenset[str] = frozenset()
 
-    def changed(self, node: NodeFacts) -> None:
+    def changed(self, node: NodeState) -> None:
         """Record that a node is new or its connection state has changed."""
         self._current = False
         if node.link is Link.CONNECTED:
@@ -139,20 +139,20 @@ class Reach:
         else:
             self.heard.pop(node.name, None)
 
-    def peers(self, nodes: Mapping[str, NodeFacts]) -> dict[str, str]:
+    def peers(self, nodes: Mapping[str, NodeState]) -> dict[str, str]:
         """Return the peer address of every node that is not lost."""
-        self._look(nodes)
+        self._refresh_cache(nodes)
         return self._peers
 
-    def connected(self, nodes: Mapping[str, NodeFacts]) -> frozenset[str]:
+    def connected(self, nodes: Mapping[str, NodeState]) -> frozenset[str]:
         """Return the nodes whose agents are connected and have a peer address."""
-        self._look(nodes)
+        self._refresh_cache(nodes)
         return self._connected
 
-    def _look(self, nodes: Mapping[str, NodeFacts]) -> None:
+    def _refresh_cache(self, nodes: Mapping[str, NodeState]) -> None:
         if self._current:
             return
-        there = [node for node in nodes.values() if node.peer and node.link is not Link.LOST]
-        self._peers = {node.name: node.peer for node in there}
-        self._connected = frozenset(node.name for node in there if node.link is Link.CONNECTED)
+        reachable_nodes = [node for node in nodes.values() if node.peer and node.link is not Link.LOST]
+        self._peers = {node.name: node.peer for node in reachable_nodes}
+        self._connected = frozenset(node.name for node in reachable_nodes if node.link is Link.CONNECTED)
         self._current = True

@@ -10,7 +10,7 @@ from typing import Any
 from keepstep.core.state.nodes import UNDATED
 
 
-class BorrowStage(enum.StrEnum):
+class PreemptionStage(enum.StrEnum):
     """The progress of one preemption."""
 
     ASKED = "asked"
@@ -21,11 +21,11 @@ class BorrowStage(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Borrowing:
+class Preemption:
     """One preempted machine. `lent_job` is the requeued job (empty if idle), and `agent_job` runs the agent."""
 
     number: int
-    stage: BorrowStage
+    stage: PreemptionStage
     why: str = ""
     machine: str = ""
     lent_job: str = ""
@@ -51,18 +51,18 @@ class Borrowing:
 
 
 @dataclass(slots=True)
-class BorrowBook:
+class Preemptions:
     """All preemptions, by number."""
 
-    all: dict[int, Borrowing] = field(default_factory=dict)
-    ask_at_s: float = UNDATED
+    all: dict[int, Preemption] = field(default_factory=dict)
+    retry_at_s: float = UNDATED
 
-    def recall(self, body: Mapping[str, Any]) -> None:
+    def restore(self, body: Mapping[str, Any]) -> None:
         """Restore a preemption from its ledger entry."""
         number = int(body["number"])
-        self.all[number] = Borrowing(
+        self.all[number] = Preemption(
             number=number,
-            stage=BorrowStage(body["stage"]),
+            stage=PreemptionStage(body["stage"]),
             why=str(body["why"]),
             machine=str(body["machine"]),
             lent_job=str(body["lent_job"]),
@@ -70,7 +70,7 @@ class BorrowBook:
             detail=str(body["detail"]),
         )
 
-    def coming(self) -> Borrowing | None:
+    def in_progress(self) -> Preemption | None:
         """Return the preemption in progress, if any."""
-        on_its_way = (BorrowStage.ASKED, BorrowStage.TAKING)
-        return next((one for one in self.all.values() if one.stage in on_its_way), None)
+        in_progress = (PreemptionStage.ASKED, PreemptionStage.TAKING)
+        return next((one for one in self.all.values() if one.stage in in_progress), None)

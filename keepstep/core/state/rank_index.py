@@ -11,22 +11,22 @@ from keepstep.core.state.membership import Worker
 
 
 @dataclass(slots=True)
-class NodePlayers:
+class RankIndex:
     """Tracks the most recently queried rank assignment. It relies on workers never changing nodes."""
 
     _ranks: tuple[int | None, ...] = ()
     _nodes: list[str] = field(default_factory=list)  # by rank; "" if unknown
-    _players: Counter[str] = field(default_factory=Counter)
+    _rank_index: Counter[str] = field(default_factory=Counter)
 
     def nodes_of(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> set[str]:
         """Return the nodes of the workers in `ranks`."""
         if len(ranks) != len(self._ranks):  # the world size differs
             self._ranks, self._nodes = (None,) * len(ranks), [""] * len(ranks)
-            self._players = Counter({"": len(ranks)})
+            self._rank_index = Counter({"": len(ranks)})
         for rank in changed_ranks(self._ranks, ranks):
             worker = workers.get(ranks[rank])
-            self._players[self._nodes[rank]] -= 1
+            self._rank_index[self._nodes[rank]] -= 1
             self._nodes[rank] = "" if worker is None else worker.node
-            self._players[self._nodes[rank]] += 1
+            self._rank_index[self._nodes[rank]] += 1
         self._ranks = ranks
-        return {node for node, players in self._players.items() if players and node}
+        return {node for node, rank_workers in self._rank_index.items() if rank_workers and node}

@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True, kw_only=True)
-class SpareMark:
+class SpareTest:
     """When a spare last passed its self-test, its free memory then, and when a pending test was requested."""
 
-    proven_s: float
+    passed_s: float
     asked_s: float | None = None
     free_bytes: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
-class LinkBook:
+class BandwidthResults:
     """Bandwidth results by node.
 
     Attributes:

@@ -65,7 +65,7 @@ from keepstep.core.worker.events import (
     WorkerAction,
     WorkerEvent,
 )
-from keepstep.core.worker.phase import MASKED, STANDING, WorkerPhase
+from keepstep.core.worker.phase import INTERRUPTIBLE, MASKED, WorkerPhase
 from keepstep.core.worker.recovery_plan import sources_for, targets_for, verdict
 from keepstep.errors import InvariantError
 
@@ -102,7 +102,7 @@ class PlannedSwitch:
         """The planned generation that was announced ahead and not entered yet."""
         return self._plan
 
-    def _hear_plan(self, event: PlanAnnounced) -> list[WorkerAction]:
+    def _on_plan_announced(self, event: PlanAnnounced) -> list[WorkerAction]:
         plan = event.generation
         if self.generation is None and self.next_generation is None:
             # The target of a planned switch connects ahead and waits for the others.
@@ -120,7 +120,7 @@ class PlannedSwitch:
             self._plan = plan
         return []
 
-    def _hear_due(self, event: PlanDue) -> list[WorkerAction]:
+    def _on_plan_due(self, event: PlanDue) -> list[WorkerAction]:
         plan = self._plan
         if plan is not None and plan.number == event.number and self.worker in (plan.donors or plan.ranks):
             self._due = ANY_STEP if event.step is None else event.step
@@ -150,7 +150,7 @@ class PlannedSwitch:
 
 HISTORY_LENGTH = 32
 # Returned in every step, so created once.
-_ENTER_GATE, _APPLY_UPDATE = EnterGate(pending=0), ApplyUpdate(roll=False)
+_ENTER_BARRIER, _APPLY_UPDATE = EnterGate(pending=0), ApplyUpdate(roll=False)
 __all__ = ["WorkerMachine", "WorkerPhase"]
 
 
@@ -223,15 +223,15 @@ class WorkerMachine(PlannedSwitch):
         kind = type(event)
         row = TABLE.get((self.phase, kind)) or TABLE.get((None, kind))
         if row is None:
-            raise self._broken(event, "no transition is defined for it")
+            raise self._invariant_error(event, "no transition is defined for it")
         return row(self, event)
 
-    def _broken(self, event: object, what: str) -> InvariantError:
-        story = "\n  ".join(f"{phase}: {past}" for phase, past in self._history)
+    def _invariant_error(self, event: object, what: str) -> InvariantError:
+        history = "\n  ".join(f"{phase}: {past}" for phase, past in self._history)
         return InvariantError(
             f"worker {self.worker} in phase {self.phase} (generation "
             f"{self.generation.number if self.generation else None}, step {self.step_count}) "
-            f"got {event}: {what}. Last events:\n  {story}"
+            f"got {event}: {what}. Last events:\n  {history}"
         )
 
     # ---- transitions: training -------------------------------------------------------------------
@@ -240,9 +240,9 @@ class WorkerMachine(PlannedSwitch):
         self.attempt = self._look_ahead()[0]
         self.phase = WorkerPhase.GATE
         pending = self._pending()
-        return [EnterGate(pending=pending) if pending else _ENTER_GATE]
+        return [EnterGate(pending=pending) if pending else _ENTER_BARRIER]
 
-    def _pass_gate(self, event: GatePassed) -> list[WorkerAction]:
+    def _pass_barrier(self, event: GatePassed) -> list[WorkerAction]:
         self.phase = WorkerPhase.UPDATE
         self._gate_value = event.pending
         # Every rank contributed to this barrier, so every rank has committed the earlier steps.
@@ -274,7 +274,7 @@ class WorkerMachine(PlannedSwitch):
     def _commit(self) -> None:
         """Record that the gradients were applied. `step_count` is written last."""
         if self.attempt is None:
-            raise self._broken("a commit", "there are no complete gradients to apply")
+            raise self._invariant_error("a commit", "there are no complete gradients to apply")
         attempt, self.attempt = self.attempt, None
         newest, after = self._look_ahead()  # in a roll, the attempt is from an older generation
         self.lineage = after if newest is attempt else self.lineage.extend(attempt)
@@ -285,16 +285,16 @@ class WorkerMachine(PlannedSwitch):
     def _fail_in_flight(self, event: CollectiveFailed) -> list[WorkerAction]:
         """Keep state and gradients, because no other worker may hold this shard's gradients."""
         self.phase = WorkerPhase.TURN
-        return [self._complaint(event)]
+        return [self._failure_report(event)]
 
-    def _fail_standing(self, event: CollectiveFailed) -> list[WorkerAction]:
+    def _fail_at_safe_point(self, event: CollectiveFailed) -> list[WorkerAction]:
         self.phase = WorkerPhase.WAIT
-        return [self._complaint(event)]
+        return [self._failure_report(event)]
 
     def _fail_masked(self, event: CollectiveFailed) -> list[WorkerAction]:
         """Report the failure immediately. The update is local, so it continues."""
         first, self._failed_masked = not self._failed_masked, True
-        return [self._complaint(event)] if first else []
+        return [self._failure_report(event)] if first else []
 
     def _ignore(self, event: WorkerEvent) -> list[WorkerAction]:
         return []
@@ -316,13 +316,13 @@ class WorkerMachine(PlannedSwitch):
             self.next_generation = new
             return self._enter_next()
         self.next_generation = new
-        if self.phase in STANDING:
+        if self.phase in INTERRUPTIBLE:
             return [CutGroups(), *self._enter_next()]
         if self.phase not in MASKED:
             self.phase = WorkerPhase.TURN
         return [CutGroups()]
 
-    def _stand(self, event: WorkerEvent) -> list[WorkerAction]:
+    def _reach_safe_point(self, event: WorkerEvent) -> list[WorkerAction]:
         """Enter the next generation, or wait for one, now that the user's thread is at a safe point."""
         if self.next_generation is not None:
             return self._enter_next()
@@ -337,7 +337,7 @@ class WorkerMachine(PlannedSwitch):
         self.phase = WorkerPhase.CONNECT
         return [Connect(generation=new)]
 
-    def _complaint(self, event: CollectiveFailed) -> Complain:
+    def _failure_report(self, event: CollectiveFailed) -> Complain:
         assert self.generation is not None
         return Complain(generation=self.generation.number, reason=event.reason)
 
@@ -378,7 +378,7 @@ class WorkerMachine(PlannedSwitch):
         if event.generation != self.generation.number:
             return []
         if sorted(vote.worker for vote in event.votes) != sorted(self.generation.members):
-            raise self._broken(event, "the votes are not exactly those of the generation's members")
+            raise self._invariant_error(event, "the votes are not exactly those of the generation's members")
         self._votes, self.verdict = event.votes, verdict(event.votes)
         match self.verdict.courses[self.worker]:
             case Course.KEEP:
@@ -407,7 +407,7 @@ class WorkerMachine(PlannedSwitch):
     def _complete_copy(self, event: CopyCompleted) -> list[WorkerAction]:
         assert self.verdict is not None
         if self.has_state or self.verdict.target is None or self.verdict.lineage is None:
-            raise self._broken(event, "the copy was never started")
+            raise self._invariant_error(event, "the copy was never started")
         self.step_count, self.lineage = self.verdict.target, self.verdict.lineage
         return self._hold()
 
@@ -427,8 +427,8 @@ class WorkerMachine(PlannedSwitch):
         assert self.verdict is not None
         assert self.generation is not None
         targets = targets_for(self._votes, self.verdict.courses, self.worker)
-        playing = tuple(target for target in targets if target in self.generation.ranks)
-        return [ServeState(targets=playing, verdict=self.verdict)] if playing else []
+        running = tuple(target for target in targets if target in self.generation.ranks)
+        return [ServeState(targets=running, verdict=self.verdict)] if running else []
 
     def _is_donor(self) -> bool:
         return self.generation is not None and self.worker in self.generation.donors
@@ -439,15 +439,15 @@ class WorkerMachine(PlannedSwitch):
 
 _P = WorkerPhase
 _M = WorkerMachine
-Row = Callable[[WorkerMachine, Any], list[WorkerAction]]
+Transition = Callable[[WorkerMachine, Any], list[WorkerAction]]
 
 # (phase, event) -> transition. A phase of None is the default for phases without their own entry. Any other
 # combination is an invariant violation.
-TABLE: dict[tuple[WorkerPhase | None, type], Row] = {
+TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.RUN, StepStarted): _M._ignore,
     (_P.RUN, BlockEnded): _M._ignore,  # a block without an update: a micro-batch
     (_P.RUN, GradientsCompleted): _M._complete_gradients,
-    (_P.GATE, GatePassed): _M._pass_gate,
+    (_P.GATE, GatePassed): _M._pass_barrier,
     (_P.UPDATE, BlockEnded): _M._end_update,
     (_P.ROLL, BlockEnded): _M._end_roll,
     # failures
@@ -455,26 +455,26 @@ TABLE: dict[tuple[WorkerPhase | None, type], Row] = {
     (_P.GATE, CollectiveFailed): _M._fail_in_flight,
     (_P.UPDATE, CollectiveFailed): _M._fail_masked,
     (_P.ROLL, CollectiveFailed): _M._fail_masked,
-    (_P.CONNECT, CollectiveFailed): _M._fail_standing,
-    (_P.VOTE, CollectiveFailed): _M._fail_standing,
-    (_P.RECEIVE, CollectiveFailed): _M._fail_standing,
-    (_P.LOAD, CollectiveFailed): _M._fail_standing,
-    (_P.DONOR, CollectiveFailed): _M._fail_standing,
-    (_P.WAIT, CollectiveFailed): _M._fail_standing,  # no response in time: report again
+    (_P.CONNECT, CollectiveFailed): _M._fail_at_safe_point,
+    (_P.VOTE, CollectiveFailed): _M._fail_at_safe_point,
+    (_P.RECEIVE, CollectiveFailed): _M._fail_at_safe_point,
+    (_P.LOAD, CollectiveFailed): _M._fail_at_safe_point,
+    (_P.DONOR, CollectiveFailed): _M._fail_at_safe_point,
+    (_P.WAIT, CollectiveFailed): _M._fail_at_safe_point,  # no response in time: report again
     (None, CollectiveFailed): _M._ignore,  # already reported, or it has no rank
     # interrupts
     (None, Interrupted): _M._interrupt,
-    (None, PlanAnnounced): _M._hear_plan,
-    (None, PlanDue): _M._hear_due,
+    (None, PlanAnnounced): _M._on_plan_announced,
+    (None, PlanDue): _M._on_plan_due,
     (_P.PARKED, StateAdopted): _M._adopt_state,
     (_P.PARKED, CopyStarted): _M._drop_adopted,
     (None, StateAdopted): _M._ignore,  # superseded by a generation announced meanwhile
     # in a poisoned step, any event only means that the thread has reached a safe point
-    (_P.TURN, SafePointReached): _M._stand,
-    (_P.TURN, StepStarted): _M._stand,
-    (_P.TURN, GradientsCompleted): _M._stand,
-    (_P.TURN, GatePassed): _M._stand,
-    (_P.TURN, BlockEnded): _M._stand,
+    (_P.TURN, SafePointReached): _M._reach_safe_point,
+    (_P.TURN, StepStarted): _M._reach_safe_point,
+    (_P.TURN, GradientsCompleted): _M._reach_safe_point,
+    (_P.TURN, GatePassed): _M._reach_safe_point,
+    (_P.TURN, BlockEnded): _M._reach_safe_point,
     (None, SafePointReached): _M._ignore,
     # vote and recovery plan; results for a superseded generation are ignored
     (_P.CONNECT, Connected): _M._connect,

@@ -25,7 +25,7 @@ class WorkerPhase(enum.StrEnum):
 
 MASKED = frozenset({WorkerPhase.UPDATE, WorkerPhase.ROLL})
 # In these phases the user's thread is inside Keepstep, so an interrupt takes effect immediately.
-STANDING = frozenset(
+INTERRUPTIBLE = frozenset(
     {
         WorkerPhase.PARKED,
         WorkerPhase.WAIT,

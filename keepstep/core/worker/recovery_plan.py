@@ -22,7 +22,7 @@ def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
     if len({vote.worker for vote in votes}) != len(votes):
         raise ValueError(f"a worker voted twice: {sorted(vote.worker for vote in votes)}")
     for step in sorted(
-        {vote.step for vote in votes if _counts(vote) and vote.step is not None}, reverse=True
+        {vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None}, reverse=True
     ):
         reference = newest_lineage(votes, step)
         courses = {vote.worker: course_towards(vote, step, reference) for vote in votes}
@@ -46,14 +46,16 @@ def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
 
 def newest_lineage(votes: Sequence[Vote], step: int) -> Lineage:
     """Return the lineage at `step` whose newest attempt is from the latest generation."""
-    candidates = [vote.lineage for vote in votes if _counts(vote) and vote.step == step and vote.lineage]
+    candidates = [
+        vote.lineage for vote in votes if _has_valid_state(vote) and vote.step == step and vote.lineage
+    ]
     # The digest only breaks ties, so that every member chooses the same one.
     return max(candidates, key=lambda lineage: (lineage.newness(), lineage.digest))
 
 
 def course_towards(vote: Vote, step: int, reference: Lineage) -> Course:
     """Return how one member reaches `reference` at `step`."""
-    if not _counts(vote) or vote.lineage is None:
+    if not _has_valid_state(vote) or vote.lineage is None:
         return Course.RECEIVE
     if vote.step == step and vote.lineage.digest == reference.digest:
         return Course.KEEP
@@ -81,7 +83,7 @@ def targets_for(votes: Sequence[Vote], courses: Mapping[int, Course], worker: in
 _HOLDING = (Course.KEEP, Course.ROLL)
 
 
-def _counts(vote: Vote) -> bool:
+def _has_valid_state(vote: Vote) -> bool:
     """Return whether the voter holds state of the shard that its rank needs."""
     return vote.step is not None and vote.lineage is not None and vote.held_shard == vote.shard
 
@@ -110,13 +112,13 @@ def _explain_target(votes: Sequence[Vote], step: int, courses: Mapping[int, Cour
         ranks = sorted(vote.rank for vote in votes if courses[vote.worker] is course)
         if ranks:
             parts.append(f"{_ranks(ranks)} {one if len(ranks) == 1 else several}")
-    newest = max(vote.step for vote in votes if _counts(vote) and vote.step is not None)
+    newest = max(vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None)
     below = "" if newest == step else f" (step {newest} was voted for, but not every shard can reach it)"
     return f"all shards reach {step} committed steps{below}: {'; '.join(parts)}"
 
 
 def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> str:
-    held = {vote.shard for vote in votes if _counts(vote)}
+    held = {vote.shard for vote in votes if _has_valid_state(vote)}
     lost = [vote for vote in votes if vote.shard not in held]
     if lost:
         ranks = _ranks(sorted({vote.rank for vote in lost}))
@@ -127,11 +129,11 @@ def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> s
     return f"{why}: roll back to {where}"
 
 
-MOST_NAMED = 16  # every member sends this text, so longer lists are shortened to ranges
+MAX_LISTED_RANKS = 16  # every member sends this text, so longer lists are shortened to ranges
 
 
 def _ranks(ranks: Sequence[int]) -> str:
     """Format ranks, which must be in ascending order."""
-    if len(ranks) <= MOST_NAMED:
+    if len(ranks) <= MAX_LISTED_RANKS:
         return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
-    return f"ranks {numbers(ranks, MOST_NAMED, 'others')}"
+    return f"ranks {numbers(ranks, MAX_LISTED_RANKS, 'others')}"

@@ -88,7 +88,7 @@ def training(published: int = 5, **config) -> Job:
     return job
 
 
-def complain(job: Job, worker: int, generation: int | None = None, **more):
+def report_failure(job: Job, worker: int, generation: int | None = None, **more):
     number = job.generation.number if generation is None else generation
     return job.tell(FailureReported(worker=worker, generation=number, reason="connection closed", **more))
 

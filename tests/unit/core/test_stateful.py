@@ -253,8 +253,8 @@ class AnyWorker(RuleBasedStateMachine):
         lineage = self.machine.lineage
         if ahead and mine.attempt is not None:
             lineage = lineage.extend(mine.attempt)
-        twin = Vote(worker=1, rank=1, shard="a", held_shard="a", step=lineage.step, lineage=lineage)
-        self.take(VotesCounted(generation=generation.number, votes=(mine, twin)))
+        replica = Vote(worker=1, rank=1, shard="a", held_shard="a", step=lineage.step, lineage=lineage)
+        self.take(VotesCounted(generation=generation.number, votes=(mine, replica)))
 
     @precondition(lambda self: self.on(WorkerPhase.RECEIVE))
     @rule(whole=st.booleans())

@@ -8,12 +8,19 @@ from typing import Any
 
 import pytest
 
-from keepstep.core.accounting.classify import SAME_FAILURES, Cause, Classified, Outcome, Recorded, classify
+from keepstep.core.accounting.classify import (
+    SAME_FAILURES,
+    Cause,
+    Classification,
+    Outcome,
+    Recorded,
+    classify,
+)
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.accounting.job_history import SILENT_S, JobHistory, Line, read_history
 from keepstep.core.actions import Persist
 from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRejected, WorkerIdle
-from tests.unit.core.harness import Job, complain, learn, training
+from tests.unit.core.harness import Job, learn, report_failure, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
 DAY_S = 86_400.0
@@ -31,7 +38,7 @@ def history_of(job: Job, began_s: float = BEGAN_S) -> JobHistory:
     return read_history(lines, lines[-1][1])
 
 
-def only(job: Job) -> Classified:
+def only(job: Job) -> Classification:
     [failure] = history_of(job).failures
     return classify(failure)
 
@@ -180,11 +187,11 @@ def test_requested_stop_is_not_a_failure() -> None:
     torn_down.let_time_pass(60)
     assert not only(torn_down).counted
     # A worker that died before the stop still counts.
-    given_up = training(spares=0)
-    given_up.die(0, -9)
-    given_up.tell(StopRequested(signal="SIGINT", hard=True))
-    given_up.let_time_pass(60)
-    assert only(given_up).counted and not only(given_up).resolved
+    lost_worker = training(spares=0)
+    lost_worker.die(0, -9)
+    lost_worker.tell(StopRequested(signal="SIGINT", hard=True))
+    lost_worker.let_time_pass(60)
+    assert only(lost_worker).counted and not only(lost_worker).resolved
 
 
 @pytest.mark.parametrize(("stuck_s", "failed"), [(1.0, False), (45.0, True)])
@@ -249,9 +256,9 @@ def test_death_during_migration_becomes_the_incident_cause(dead: int) -> None:
 
 def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
     job = training(spares=1)
-    told = prepare(job, 1)
-    ready(job, told)
-    job.die(told.worker, -15)
+    order = prepare(job, 1)
+    ready(job, order)
+    job.die(order.worker, -15)
     job.let_time_pass(0.5)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
@@ -287,7 +294,7 @@ def test_policy_rebuild_takes_its_cause_from_the_signal() -> None:
 
 def test_failed_connection_is_a_network_failure() -> None:
     job = training()
-    complain(job, 0)
+    report_failure(job, 0)
     job.let_time_pass(5)
     for worker in job.generation.ranks:
         learn(job, worker, 5)
@@ -309,7 +316,7 @@ def test_abandoned_ledger_counts_as_a_failure() -> None:
     assert classify(failure).outcome is Outcome.LOST and failure.number == 1
 
 
-def corrected(job: Job, **body: Any) -> Classified:
+def corrected(job: Job, **body: Any) -> Classification:
     lines = lines_of(job)
     number = next(line[3]["number"] for line in lines if line[2] == "incident")
     note = {"about": "correction", "incident": number, "reason": "RMA 17", "by": "ops", **body}
@@ -327,7 +334,7 @@ def test_correction_can_only_worsen_the_rate() -> None:
 def test_corrected_migration_can_become_a_failure_but_not_stop_being_one() -> None:
     moved = {"number": 1, "cause": "migration", "reason": "asked for", "resolution": "moved", "total_s": 0.1}
 
-    def found(by: str, *corrections: dict[str, Any]) -> Classified:
+    def found(by: str, *corrections: dict[str, Any]) -> Classification:
         body = moved | {"evidence": {"moves": [{"by": by}]}}
         seen = Recorded(
             number=1, time_s=0.0, entries=[1], incident=body, closed=True, corrections=list(corrections)

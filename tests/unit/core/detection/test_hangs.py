@@ -41,99 +41,104 @@ def paced(step_s: float, hang_timeout_s: float | None = 10.0) -> VitalsMachine:
     return machine
 
 
-def still(**more) -> Sample:
+def idle_sample(**more) -> Sample:
     fields = {"worker": 1, "state": "S", "cpu_s": 5.0, "io_bytes": 100, "collectives": 7, "others_wait": True}
     return Sample(**{**fields, **more})
 
 
 def test_a_stopped_worker_is_suspected_after_half_a_second() -> None:
-    [found] = watch(lambda t: still(state="T", others_wait=False), 5)
+    [found] = watch(lambda t: idle_sample(state="T", others_wait=False), 5)
     assert found.worker == 1 and found.since_s == 0 and "stopped (state T) for 0.5 s" in found.reason
 
 
 def test_lasting_suspicion_is_repeated() -> None:
-    assert len(watch(lambda t: still(state="T"), 13)) == 3
+    assert len(watch(lambda t: idle_sample(state="T"), 13)) == 3
 
 
 def test_brief_stop_is_ignored() -> None:
-    assert watch(lambda t: still(state="T" if t % 1 < 0.4 else "S"), 9) == []
+    assert watch(lambda t: idle_sample(state="T" if t % 1 < 0.4 else "S"), 9) == []
 
 
 def test_debugger_stop_is_never_suspected() -> None:
-    assert watch(lambda t: still(state="t"), 100, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(state="t"), 100, paced(0.1)) == []
 
 
 def test_inactive_worker_is_suspected_after_the_hang_timeout() -> None:
-    [found] = watch(lambda t: still(), 12, paced(0.1))
+    [found] = watch(lambda t: idle_sample(), 12, paced(0.1))
     assert "no CPU, I/O or collective" in found.reason
-    assert watch(lambda t: still(), 9.9, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(), 9.9, paced(0.1)) == []
 
 
 def test_default_timeout_scales_with_the_step_time() -> None:
-    assert watch(lambda t: still(), 790, paced(40.0, None)) == []
-    assert len(watch(lambda t: still(), 804, paced(40.0, None))) == 1
+    assert watch(lambda t: idle_sample(), 790, paced(40.0, None)) == []
+    assert len(watch(lambda t: idle_sample(), 804, paced(40.0, None))) == 1
 
 
 def test_inactivity_is_ignored_while_no_rank_waits() -> None:
-    assert watch(lambda t: still(others_wait=False), 1000, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(others_wait=False), 1000, paced(0.1)) == []
 
 
 @pytest.mark.parametrize("moving", ["cpu_s", "io_bytes", "collectives"])
 def test_cpu_io_or_collective_activity_counts_as_progress(moving: str) -> None:
     rate = {"cpu_s": 0.5, "io_bytes": 1e6, "collectives": 1.0}[moving]
     kind = float if moving == "cpu_s" else int
-    assert watch(lambda t: still(**{moving: kind(10 + rate * t)}), 120, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(**{moving: kind(10 + rate * t)}), 120, paced(0.1)) == []
 
 
 def test_heartbeat_thread_activity_is_not_progress() -> None:
-    assert watch(lambda t: still(cpu_s=5 + 0.001 * t, io_bytes=int(20 * t)), 30, paced(0.1))
+    assert watch(lambda t: idle_sample(cpu_s=5 + 0.001 * t, io_bytes=int(20 * t)), 30, paced(0.1))
 
 
 @pytest.mark.parametrize("phase", ["ASIDE", "SETUP"])
 def test_setup_and_aside_phases_get_the_longer_timeout(phase: str) -> None:
-    assert watch(lambda t: still(phase=phase), 60, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(phase=phase), 60, paced(0.1)) == []
 
 
 def test_uninterruptible_io_gets_the_longer_timeout() -> None:
-    assert watch(lambda t: still(state="D"), 60, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(state="D"), 60, paced(0.1)) == []
 
 
 @pytest.mark.parametrize("phase", ["WAITING", "PARKED", "DONE"])
 def test_idle_phases_are_never_suspected(phase: str) -> None:
-    assert watch(lambda t: still(phase=phase), 1000, paced(0.1)) == []
+    assert watch(lambda t: idle_sample(phase=phase), 1000, paced(0.1)) == []
 
 
 def test_gap_between_samples_resets_detection() -> None:
     machine = paced(0.1)
-    machine.step([still(state="T")], 0.1)
-    assert machine.step([still(state="T")], 3600.0) == []
+    machine.step([idle_sample(state="T")], 0.1)
+    assert machine.step([idle_sample(state="T")], 3600.0) == []
 
 
 def test_default_hang_timeout_is_ten_minutes() -> None:
-    assert watch(lambda t: still(), 599, paced(0.1, None)) == []
-    assert len(watch(lambda t: still(), 601, paced(0.1, None))) == 1
+    assert watch(lambda t: idle_sample(), 599, paced(0.1, None)) == []
+    assert len(watch(lambda t: idle_sample(), 601, paced(0.1, None))) == 1
 
 
 @pytest.mark.parametrize("phase", ["STEP", "BETWEEN"])
 def test_explicit_timeout_does_not_depend_on_sampled_step_times(phase: str) -> None:
     for machine in (VitalsMachine(VitalsConfig(hang_timeout_s=3)), paced(5.0, 3)):
-        assert len(watch(lambda t: still(step=45, phase=phase), 4, machine)) == 1
+        assert len(watch(lambda t: idle_sample(step=45, phase=phase), 4, machine)) == 1
 
 
 def test_zero_timeout_still_detects_stopped_workers() -> None:
-    assert watch(lambda t: still(), 1000, paced(0.1, 0)) == []
-    assert len(watch(lambda t: still(state="T"), 1, paced(0.1, 0))) == 1
+    assert watch(lambda t: idle_sample(), 1000, paced(0.1, 0)) == []
+    assert len(watch(lambda t: idle_sample(state="T"), 1, paced(0.1, 0))) == 1
 
 
 def test_progress_refutes_a_suspicion() -> None:
-    [hung] = watch(lambda t: still(), 12, paced(0.1))
-    assert not has_resumed(hung, still(cpu_s=5.02))
-    for later in (still(step=1), still(phase="GATE"), still(collectives=8), still(cpu_s=5.2)):
+    [hung] = watch(lambda t: idle_sample(), 12, paced(0.1))
+    assert not has_resumed(hung, idle_sample(cpu_s=5.02))
+    for later in (
+        idle_sample(step=1),
+        idle_sample(phase="GATE"),
+        idle_sample(collectives=8),
+        idle_sample(cpu_s=5.2),
+    ):
         assert has_resumed(hung, later)
-    [stopped] = watch(lambda t: still(state="T"), 1)
-    assert has_resumed(stopped, still()) and not has_resumed(stopped, still(state="T"))
-    [corrupt] = watch(lambda t: still(lie="impossible step"), 1)
-    assert not has_resumed(corrupt, still(step=1))
+    [stopped] = watch(lambda t: idle_sample(state="T"), 1)
+    assert has_resumed(stopped, idle_sample()) and not has_resumed(stopped, idle_sample(state="T"))
+    [corrupt] = watch(lambda t: idle_sample(lie="impossible step"), 1)
+    assert not has_resumed(corrupt, idle_sample(step=1))
 
 
 def test_floor_under_ten_seconds_is_rejected() -> None:
@@ -149,5 +154,5 @@ def test_busy_child_processes_count_as_progress() -> None:
         for look in range(300):
             now_s = look * LOOK_S
             kin_cpu_s = 2.0 + share * now_s if 1 in machine.in_doubt(now_s) else None
-            found += machine.step([still(kin_cpu_s=kin_cpu_s)], now_s)
+            found += machine.step([idle_sample(kin_cpu_s=kin_cpu_s)], now_s)
         assert bool(found) is suspected

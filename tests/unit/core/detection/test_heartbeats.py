@@ -17,7 +17,7 @@ class Agent:
     heartbeat_s: float
 
 
-def said(**last_s: float) -> dict[str, Agent]:
+def agents_heard(**last_s: float) -> dict[str, Agent]:
     return {node: Agent(heard_s=at, heartbeat_s=0.25) for node, at in last_s.items()}
 
 
@@ -25,7 +25,7 @@ def watch_until(watch: SilenceWatch, end_s: float, start_s: float = 0.0, **last_
     """Check ten times a second while no agent sends anything."""
     found: list[object] = []
     for tenth in range(int(start_s * 10), int(end_s * 10) + 1):
-        found += watch.step(said(**last_s), tenth / 10)
+        found += watch.step(agents_heard(**last_s), tenth / 10)
     return found
 
 
@@ -34,8 +34,8 @@ def test_missed_and_resumed_heartbeats_are_reported() -> None:
     assert watch_until(watch, 1.0, a=0.0, b=0.9) == []
     (event,) = watch_until(watch, 1.5, 1.1, a=0.0, b=1.0)
     assert isinstance(event, HeartbeatMissed) and event.node == "a" and event.silent_s == pytest.approx(1.1)
-    assert watch.step(said(a=1.55, b=1.5), 1.6) == [HeartbeatResumed(node="a")]
-    assert watch.step(said(a=1.6, b=1.5), 1.7) == []
+    assert watch.step(agents_heard(a=1.55, b=1.5), 1.6) == [HeartbeatResumed(node="a")]
+    assert watch.step(agents_heard(a=1.6, b=1.5), 1.7) == []
 
 
 def test_missed_heartbeat_is_repeated_every_second() -> None:
@@ -48,15 +48,15 @@ def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
     watch = SilenceWatch(doubt_s=0.3)
     assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
     assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [HeartbeatLate(node="a")]
-    assert isinstance(watch.step(said(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
-    assert watch.step(said(a=1.15, b=1.1), 1.2) == [HeartbeatResumed(node="a")]
+    assert isinstance(watch.step(agents_heard(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
+    assert watch.step(agents_heard(a=1.15, b=1.1), 1.2) == [HeartbeatResumed(node="a")]
     assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "a second outage"
 
 
 def test_controller_pause_restarts_the_timers() -> None:
     watch = SilenceWatch()
     watch_until(watch, 1.0, a=0.9)
-    assert watch.step(said(a=0.9), 6.0) == [], "the controller was paused for five seconds"
+    assert watch.step(agents_heard(a=0.9), 6.0) == [], "the controller was paused for five seconds"
     assert watch_until(watch, 7.0, 6.1, a=0.9) == []
     (event,) = watch_until(watch, 7.2, 7.1, a=0.9)
     assert isinstance(event, HeartbeatMissed) and event.silent_s < 1.2
@@ -65,8 +65,8 @@ def test_controller_pause_restarts_the_timers() -> None:
 def test_controller_pause_keeps_track_of_silent_agents() -> None:
     watch = SilenceWatch()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
-    assert watch.step(said(a=0.0), 9.0) == []
-    assert watch.step(said(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
+    assert watch.step(agents_heard(a=0.0), 9.0) == []
+    assert watch.step(agents_heard(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
 
 
 def test_longer_heartbeat_interval_extends_the_timeout() -> None:
@@ -81,7 +81,7 @@ def test_an_agent_that_disconnects_is_forgotten() -> None:
     watch = SilenceWatch()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step({}, 1.6) == []
-    assert watch.step(said(a=1.65), 1.7) == [], "a new connection is not a resumed heartbeat"
+    assert watch.step(agents_heard(a=1.65), 1.7) == [], "a new connection is not a resumed heartbeat"
 
 
 def test_intervals_grow_with_the_number_of_agents() -> None:
@@ -103,28 +103,28 @@ def test_invalid_timeout_is_rejected() -> None:
 
 
 def test_sleeping_for_the_suggested_pause_detects_a_timeout_promptly() -> None:
-    watch, now_s, looks = SilenceWatch(), 0.0, 0
+    watch, now_s, checks = SilenceWatch(), 0.0, 0
     found: list[object] = []
     while not found:
-        found = [*watch.step(said(a=min(now_s, 2.9), b=now_s), now_s)]
-        seen_s, now_s, looks = now_s, now_s + watch.pause_s(now_s) + 0.001, looks + 1
+        found = [*watch.step(agents_heard(a=min(now_s, 2.9), b=now_s), now_s)]
+        seen_s, now_s, checks = now_s, now_s + watch.pause_s(now_s) + 0.001, checks + 1
     assert found == [HeartbeatMissed(node="a", silent_s=pytest.approx(1.0, abs=0.01))]
-    assert seen_s == pytest.approx(3.9, abs=0.3) and looks < 20
+    assert seen_s == pytest.approx(3.9, abs=0.3) and checks < 20
 
 
 def test_skipping_early_checks_misses_no_event() -> None:
-    chance, every_look, few_looks = random.Random(3), SilenceWatch(), SilenceWatch()
+    rng, every_check, fewer_checks = random.Random(3), SilenceWatch(), SilenceWatch()
     last_s, found, left_out = {"a": 0.0, "b": 0.0}, [], 0
     for tenth in range(600):
         now_s = tenth / 10 + (tenth > 300) * 2.0  # includes one controller pause
         for node in last_s:
-            if chance.random() < (0.1 if 100 < tenth < 200 else 0.5):
+            if rng.random() < (0.1 if 100 < tenth < 200 else 0.5):
                 last_s[node] = now_s
         if tenth == 400:
             last_s["c"] = now_s
-        events = every_look.step(said(**last_s), now_s)
-        early = few_looks.is_early(now_s)
-        assert events == ([] if early else few_looks.step(said(**last_s), now_s))
+        events = every_check.step(agents_heard(**last_s), now_s)
+        early = fewer_checks.is_early(now_s)
+        assert events == ([] if early else fewer_checks.step(agents_heard(**last_s), now_s))
         found += events
         left_out += early
     assert len(found) > 5 and left_out > 100

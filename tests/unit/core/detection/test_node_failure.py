@@ -37,7 +37,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.scheduling import placement
-from keepstep.core.state.nodes import natural
+from keepstep.core.state.nodes import natural_key
 from tests.unit.core.harness import Job, of
 
 RACKS = {"a": "r1", "b": "r2", "c": "r1", "d": "r2"}
@@ -81,7 +81,7 @@ def answer(job: Job, outcome: str) -> None:
         job.tell(ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome))
 
 
-def complain(job: Job, rank: int, generation: int = 0) -> None:
+def report_failure(job: Job, rank: int, generation: int = 0) -> None:
     job.tell(
         FailureReported(worker=job.generation.ranks[rank], generation=generation, reason="connection reset")
     )
@@ -93,7 +93,7 @@ def complain(job: Job, rank: int, generation: int = 0) -> None:
 def test_disconnect_plus_failure_report_loses_the_node_in_half_a_second() -> None:
     job = two_and_a_spare_node()
     job.tell(AgentDisconnected(node="b", reason="reset"))
-    complain(job, 0)
+    report_failure(job, 0)
     job.let_time_pass(0.5)
     assert job.generation.number == 1
     assert [place(job, rank) for rank in range(4)] == ["a", "a", "c", "c"]
@@ -185,14 +185,15 @@ def test_silent_node_is_kept_if_any_probe_reaches_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shards", "trains_on", "lost"), [("xyxy", False, True), ("xyxy", True, False), ("xxyy", False, False)]
+    ("shards", "still_training", "lost"),
+    [("xyxy", False, True), ("xyxy", True, False), ("xxyy", False, False)],
 )
 def test_frozen_node_is_lost_if_training_stalls_and_its_state_is_replicated(
-    shards: str, trains_on: bool, lost: bool
+    shards: str, still_training: bool, lost: bool
 ) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards=shards)
     for second in range(1, 33):
-        step = 5 + second * trains_on
+        step = 5 + second * still_training
         job.tell(NodeProgressed(node="a", generation=0, published=step, steps={0: step}))
         job.tell(HeartbeatMissed(node="b", silent_s=float(second)))
         answer(job, "reached")
@@ -231,7 +232,7 @@ def test_late_progress_reports_protect_a_silent_node_only_briefly() -> None:
 def test_failure_report_is_held_briefly_for_a_suspect_node() -> None:
     job = two_and_a_spare_node(suspect_hold_s=0.8)
     job.tell(HeartbeatMissed(node="b", silent_s=1.0))
-    complain(job, 0)
+    report_failure(job, 0)
     job.let_time_pass(0.4)
     assert job.generation.number == 0
     answer(job, "refused")
@@ -275,8 +276,8 @@ def test_missing_spares_start_on_a_node_that_joins_later() -> None:
     job.let_time_pass(0.1)
     job.resume_all(8)
     job.let_time_pass(60.0)  # no slot is free
-    told = of(Announce, job.tell(AgentJoined(node="d", slots=3, peer="d:7")))
-    assert told[-1].peers["d"] == "d:7" and told[-1].peers["a"] == "a:7", (
+    sent = of(Announce, job.tell(AgentJoined(node="d", slots=3, peer="d:7")))
+    assert sent[-1].peers["d"] == "d:7" and sent[-1].peers["a"] == "a:7", (
         "a spare there needs the peer addresses to fetch its rank's state"
     )
     job.let_time_pass(10.0)
@@ -349,11 +350,11 @@ def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
     racks = {name: f"rack{number // 16}" for number, name in enumerate(nodes)}
     job = cluster(nodes, world_size=2040, racks=racks)
     began_s = time.process_time()
-    found = placement.keepers(job.machine.state)
+    found = placement.backup_nodes(job.machine.state)
     assert time.process_time() - began_s < 1.0
     loads = Counter(found.values())
     assert len(found) == 2040 and max(loads.values()) <= 3
-    assert all(racks[node] != racks[keeper] for node, keeper in found.items())
+    assert all(racks[node] != racks[backup] for node, backup in found.items())
 
 
 # ---- placement -----------------------------------------------------------------------------------
@@ -369,13 +370,13 @@ def test_ranks_follow_the_names_of_nodes_and_spare_nodes_come_last() -> None:
     for order in of(StartWorker, job.past):
         job.tell(WorkerIdle(worker=order.worker, readiness="warm"))
     assert [place(job, rank) for rank in range(2)] == ["node9", "node10"]
-    assert natural("node9") < natural("node10")
+    assert natural_key("node9") < natural_key("node10")
 
 
 def test_a_spare_in_another_rack_comes_first_when_a_node_is_lost() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, racks=RACKS, shards="xx")
     job.tell(AgentDisconnected(node="a", reason="reset"))
-    complain(job, 1)
+    report_failure(job, 1)
     job.let_time_pass(0.5)
     assert place(job, 0) == "d"  # c shares the rack of a, the node that was lost
 
@@ -412,7 +413,7 @@ def test_replicas_on_one_node_cause_a_warning() -> None:
 def test_backup_nodes_are_balanced_and_in_other_racks() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=4, racks=RACKS)
     announce = of(Announce, job.past)[-1]
-    assert all(RACKS[node] != RACKS[keeper] for node, keeper in announce.keepers.items())
+    assert all(RACKS[node] != RACKS[backup] for node, backup in announce.keepers.items())
     assert sorted(announce.keepers.values()) == ["a", "b", "c", "d"]
     assert announce.peers == {name: f"{name}:7" for name in "abcd"}
 
@@ -448,13 +449,13 @@ def test_recovery_stops_waiting_for_a_disconnected_node_only_if_it_is_replaceabl
 
 def test_a_whole_node_moves_together() -> None:
     job = two_and_a_spare_node(replace_unit="node")
-    victim, comrade = job.generation.ranks[2:]
+    victim, colocated = job.generation.ranks[2:]
     job.die(victim)
     job.let_time_pass(0.1)
     assert [place(job, rank) for rank in range(4)] == ["a", "a", "c", "c"]
     kinds = [type(action) for action in job.last]
     assert KillWorker in kinds and kinds.index(Announce) < kinds.index(KillWorker)
-    assert comrade in {kill.worker for kill in of(KillWorker, job.past)}
+    assert colocated in {kill.worker for kill in of(KillWorker, job.past)}
     assert "moves with its node" in job.said()
 
 
@@ -484,7 +485,7 @@ def test_restarted_controller_restores_the_replica_sets() -> None:
     for rank, shard in enumerate("xyxy"):
         job.tell(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
     later = JobMachine.resume(job.machine.config, of(Persist, job.past))
-    assert [later.state.twins_of(rank) for rank in range(4)] == [[2], [3], [0], [1]]
+    assert [later.state.replicas_of(rank) for rank in range(4)] == [[2], [3], [0], [1]]
 
 
 @pytest.mark.parametrize(

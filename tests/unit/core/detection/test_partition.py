@@ -12,7 +12,7 @@ from tests.unit.core.harness import Job, of
 MISSED = ReachabilityChanged(node="b", answered=False)
 
 
-def call_the_roll(job: Job, *parts: str) -> None:
+def run_partition_check(job: Job, *parts: str) -> None:
     """Have node b report a partition, and answer the probes. Nodes in the same part reach each other."""
     for probe in of(Probe, job.tell(MISSED)):
         together = any(probe.by in part and probe.node in part for part in parts)
@@ -32,7 +32,7 @@ def is_lost_at_its_next_report(job: Job) -> bool:
 )
 def test_node_is_lost_only_if_it_alone_is_partitioned(parts: tuple[str, ...], lost: bool) -> None:
     job = cluster(dict.fromkeys("abcd", 2), world_size=4, shards="xyxy")
-    call_the_roll(job, *parts)
+    run_partition_check(job, *parts)
     assert is_lost_at_its_next_report(job) == lost
     assert bool(of(DropAgent, job.tell(ReachabilityChanged(node="b", answered=True)))) == lost, (
         "it must rejoin"
@@ -41,20 +41,20 @@ def test_node_is_lost_only_if_it_alone_is_partitioned(parts: tuple[str, ...], lo
 
 def test_partitioned_node_with_the_last_copy_is_kept() -> None:
     job = cluster(dict.fromkeys("abc", 2), world_size=4, shards="xxyy")
-    call_the_roll(job, "ac")
+    run_partition_check(job, "ac")
     assert not is_lost_at_its_next_report(job)
 
 
 def test_partitioned_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node()
-    call_the_roll(job, "ac")
+    run_partition_check(job, "ac")
     job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
     assert not is_lost_at_its_next_report(job)
 
 
 def test_probes_from_an_earlier_partition_are_ignored() -> None:
     job = two_and_a_spare_node()
-    call_the_roll(job, "ac")
+    run_partition_check(job, "ac")
     job.tell(ReachabilityChanged(node="b", answered=True))
     assert not is_lost_at_its_next_report(job)
 

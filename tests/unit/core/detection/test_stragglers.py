@@ -17,7 +17,7 @@ class Fleet:
     """Four ranks per node, with 0.1 s steps, shared and per-rank noise, and occasional spikes."""
 
     def __init__(self, ranks: int, seed: int = 0, noise: float = 0.05) -> None:
-        self.book, self.random, self.noise = Stragglers(), random.Random(seed), noise
+        self.detector, self.random, self.noise = Stragglers(), random.Random(seed), noise
         self.ranks, self.steps, self.now_s = ranks, 0, 0.0
 
     def window(self, slow: Mapping[int, float]) -> dict[int, SignalSeen]:
@@ -27,8 +27,10 @@ class Fleet:
         nodes: dict[str, list[ComputeTimed]] = {}
         for rank in range(self.ranks):
             nodes.setdefault(f"n{rank // 4}", []).append(self.timed(rank, common, 1 + slow.get(rank, 0.0)))
-        said = [signal for node in nodes for signal in self.book.compare(node, nodes[node], self.now_s)]
-        return {4 * int(signal.node[1:]) + (signal.slot or 0): signal for signal in said}
+        signals = [
+            signal for node in nodes for signal in self.detector.compare(node, nodes[node], self.now_s)
+        ]
+        return {4 * int(signal.node[1:]) + (signal.slot or 0): signal for signal in signals}
 
     def timed(self, rank: int, common: list[float], factor: float) -> ComputeTimed:
         times = [
@@ -49,7 +51,7 @@ class Fleet:
         )
 
 
-def accused(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[int]:
+def flagged(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[int]:
     """Return the ranks reported as slow after any of the windows."""
     return {
         rank
@@ -62,51 +64,51 @@ def accused(fleet: Fleet, slow: Mapping[int, float], windows: int = 4) -> set[in
 @pytest.mark.parametrize("ranks", [2, 3, 8])
 @pytest.mark.parametrize(("slow", "found"), [(0.05, 0.7), (0.10, 1.0), (0.15, 1.0)])
 def test_only_the_slow_rank_is_reported(ranks: int, slow: float, found: float) -> None:
-    said = [accused(Fleet(ranks, seed), {1: slow}) for seed in range(20)]
-    assert set().union(*said) == {1}
-    assert sum(map(bool, said)) >= found * len(said)
+    signals = [flagged(Fleet(ranks, seed), {1: slow}) for seed in range(20)]
+    assert set().union(*signals) == {1}
+    assert sum(map(bool, signals)) >= found * len(signals)
 
 
 @pytest.mark.parametrize(
     ("ranks", "noise", "seeds"), [(2, 0.05, 100), (3, 0.2, 100), (8, 0.05, 100), (40, 0.1, 10)]
 )
 def test_noise_causes_no_false_positives(ranks: int, noise: float, seeds: int) -> None:
-    assert not any(accused(Fleet(ranks, seed, noise), {}) for seed in range(seeds))
+    assert not any(flagged(Fleet(ranks, seed, noise), {}) for seed in range(seeds))
 
 
 def test_two_consecutive_slow_windows_are_required() -> None:
     fleet = Fleet(8)
-    told = [fleet.window({1: slow})[1] for slow in (0.0, 0.3, 0.0, 0.3, 0.3, 0.0)]
-    assert [signal.severity for signal in told] == ["info", "info", "info", "info", "warn", "info"]
-    assert told[4].value == pytest.approx(1.3, abs=0.05) and told[4].detail.startswith("compute time 0.1")
+    sent = [fleet.window({1: slow})[1] for slow in (0.0, 0.3, 0.0, 0.3, 0.3, 0.0)]
+    assert [signal.severity for signal in sent] == ["info", "info", "info", "info", "warn", "info"]
+    assert sent[4].value == pytest.approx(1.3, abs=0.05) and sent[4].detail.startswith("compute time 0.1")
 
 
 def test_repeated_report_is_not_a_new_window_and_a_new_worker_resets_the_count() -> None:
-    book, (fast, slow) = Stragglers(), (one(0, 0.1), one(1, 0.2))
+    detector, (fast, slow) = Stragglers(), (one(0, 0.1), one(1, 0.2))
     for _ in range(5):
-        assert {signal.severity for signal in book.compare("n0", [fast, slow], 1.0)} == {"info"}
-    assert [s.severity for s in book.compare("n0", [one(0, 0.1, 200), one(1, 0.2, 200)], 2.0)] == [
+        assert {signal.severity for signal in detector.compare("n0", [fast, slow], 1.0)} == {"info"}
+    assert [s.severity for s in detector.compare("n0", [one(0, 0.1, 200), one(1, 0.2, 200)], 2.0)] == [
         "info",
         "warn",
     ]
-    assert [s.severity for s in book.compare("n0", [one(0, 0.1, 300), one(1, 0.2, 50)], 3.0)] == [
+    assert [s.severity for s in detector.compare("n0", [one(0, 0.1, 300), one(1, 0.2, 50)], 3.0)] == [
         "info",
         "info",
     ]
 
 
 def test_single_rank_is_not_compared_and_old_reports_expire() -> None:
-    book = Stragglers()
-    assert book.compare("n0", [one(0, 0.1)], 0.0) == []
-    assert len(book.compare("n1", [one(1, 0.1)], 1.0)) == 1
-    assert book.compare("n1", [one(1, 0.1, 200)], STALE_S + 0.5) == []
+    detector = Stragglers()
+    assert detector.compare("n0", [one(0, 0.1)], 0.0) == []
+    assert len(detector.compare("n1", [one(1, 0.1)], 1.0)) == 1
+    assert detector.compare("n1", [one(1, 0.1, 200)], STALE_S + 0.5) == []
 
 
 def test_tiny_absolute_difference_is_ignored() -> None:
-    book = Stragglers()
+    detector = Stragglers()
     for steps in (100, 200, 300):
-        told = book.compare("n0", [one(0, 0.001, steps), one(1, 0.002, steps)], float(steps))
-        assert {signal.severity for signal in told} == {"info"}
+        sent = detector.compare("n0", [one(0, 0.001, steps), one(1, 0.002, steps)], float(steps))
+        assert {signal.severity for signal in sent} == {"info"}
 
 
 def one(rank: int, compute_s: float, steps: int = 100) -> ComputeTimed:

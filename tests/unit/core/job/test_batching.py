@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.core.events import NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
-from keepstep.core.job.batching import alike, as_of_node, joined
-from keepstep.core.state.membership import Membership, Standing
+from keepstep.core.job.batching import alike, as_batch, joined
+from keepstep.core.state.membership import Membership, WorkerStage
 from keepstep.core.types import Lineage, Vote
 from keepstep.core.worker.recovery_plan import verdict
 from keepstep.wire.codec import decode, encode
@@ -34,7 +34,7 @@ def test_batched_recovery_plans_keep_their_contents() -> None:
         3: 0.2,
         5: 0.2,
     }
-    alone = as_of_node(reached(3))
+    alone = as_batch(reached(3))
     assert replace(alone, node="a", connected_s={}, voted_s={}) == replace(
         together, connected_s={}, voted_s={}
     )
@@ -86,14 +86,14 @@ def test_slot_is_free_only_after_its_worker_has_exited() -> None:
     members.offer("a", 2)
     first, second = members.start("a", 0), members.start("a", 1)
     assert members.free_slots() == []
-    first.standing = Standing.ENDING
+    first.stage = WorkerStage.ENDING
     assert members.free_slots() == []
-    first.standing = Standing.EXITED
+    first.stage = WorkerStage.EXITED
     assert members.free_slots() == [("a", 0)]
-    first.standing = Standing.PLAYING  # declared lost with its node, but alive
+    first.stage = WorkerStage.RUNNING  # declared lost with its node, but alive
     assert members.of_node("a") == [first, second] and members.free_slots() == []
-    second.standing = Standing.EXITED
+    second.stage = WorkerStage.EXITED
     members.offer("a", 1)  # rejoins with fewer slots
     assert members.free_slots() == []
-    first.standing = Standing.EXITED
+    first.stage = WorkerStage.EXITED
     assert members.free_slots() == [("a", 0)] and members.of_node("a") == []

@@ -13,18 +13,18 @@ def test_lost_backup_node_is_replaced_immediately() -> None:
     job = two_and_a_spare_node()
     kept = of(Announce, job.past)[-1].keepers
     assert "c" in kept.values(), "nodes with spares come first"
-    told = of(Announce, job.tell(AgentLost(node="c", reason="gone")))
-    assert [announce.generation.number for announce in told] == [0]
-    assert told[0].keepers == {"a": "b", "b": "a"} and "c" not in told[0].peers
+    sent = of(Announce, job.tell(AgentLost(node="c", reason="gone")))
+    assert [announce.generation.number for announce in sent] == [0]
+    assert sent[0].keepers == {"a": "b", "b": "a"} and "c" not in sent[0].peers
     assert not of(Announce, job.let_time_pass(60.0)), "announced only once"
 
 
 def test_lost_backup_node_is_replaced_while_its_ranks_wait_for_a_spare() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1}, world_size=3, shards="xxx")
-    keeper = of(Announce, job.past)[-1].keepers["a"]
-    job.tell(AgentLost(node=keeper, reason="gone"))
-    told = of(Announce, job.let_time_pass(1.0))
-    assert told[-1].generation.number == 0 and told[-1].keepers["a"] not in ("a", keeper)
+    backup = of(Announce, job.past)[-1].keepers["a"]
+    job.tell(AgentLost(node=backup, reason="gone"))
+    sent = of(Announce, job.let_time_pass(1.0))
+    assert sent[-1].generation.number == 0 and sent[-1].keepers["a"] not in ("a", backup)
 
 
 def test_rejoining_a_restarted_controller_costs_one_message_per_agent() -> None:
@@ -34,8 +34,8 @@ def test_rejoining_a_restarted_controller_costs_one_message_per_agent() -> None:
     messages = 0
     for connected, worker in enumerate(job.machine.state.members.alive(), start=1):
         number = worker.number
-        told = later.tell(AgentJoined(node=worker.node, slots=1, workers=(number,), peer=f"{worker.node}:7"))
-        messages += len(of(AnnounceTo, told)) + connected * len(of(Announce, told))
+        sent = later.tell(AgentJoined(node=worker.node, slots=1, workers=(number,), peer=f"{worker.node}:7"))
+        messages += len(of(AnnounceTo, sent)) + connected * len(of(Announce, sent))
     later.let_time_pass(10.0)
     assert messages == 200 and len(of(Announce, later.past)) == 1
     known = of(Announce, later.past)[0]
@@ -48,7 +48,7 @@ def test_announcements_for_new_nodes_are_batched() -> None:
     first = job.tell(AgentJoined(node="d", slots=1, peer="d:7"))
     assert len(of(Announce, first)) == 1
     for name in "efgh":
-        [told] = of(AnnounceTo, job.tell(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
-        assert told.node == name and name in told.announce.peers, "a joining agent is updated immediately"
+        [sent] = of(AnnounceTo, job.tell(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
+        assert sent.node == name and name in sent.announce.peers, "a joining agent is updated immediately"
     [together] = of(Announce, job.let_time_pass(0.2))
     assert together.peers.keys() == set("abcdefgh")

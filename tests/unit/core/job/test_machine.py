@@ -17,7 +17,7 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from tests.unit.core.harness import Job, complain, of, started, training
+from tests.unit.core.harness import Job, of, report_failure, started, training
 
 # ---- startup -------------------------------------------------------------------------------------
 
@@ -206,18 +206,18 @@ def test_job_waits_for_a_spare_and_times_out_after_max_restarts() -> None:
     job.tell(WorkerIdle(worker=3, readiness="warm"))
     job.die(3, step=4)
     actions = job.let_time_pass(99)
-    says = [s.text for s in of(Log, actions)]
-    assert any("still waiting for a spare for rank 1" in text and "(timeout 100 s)" in text for text in says)
-    assert sum("still waiting" in text for text in says) == 3
+    lines = [s.text for s in of(Log, actions)]
+    assert any("still waiting for a spare for rank 1" in text and "(timeout 100 s)" in text for text in lines)
+    assert sum("still waiting" in text for text in lines) == 3
     assert of(EndJob, job.let_time_pass(2))[0].exit_code == 75
 
 
 @pytest.mark.parametrize(
-    ("healthy_s", "steps", "forgiven"),
+    ("healthy_s", "steps", "renewed"),
     [(3600, 100, True), (3500, 10_000, False), (1e6, 99, False)],
 )
 def test_restart_budget_is_renewed_after_an_hour_and_a_hundred_steps(
-    healthy_s: float, steps: int, forgiven: bool
+    healthy_s: float, steps: int, renewed: bool
 ) -> None:
     job = training(spares=0, max_restarts=1)
 
@@ -230,8 +230,8 @@ def test_restart_budget_is_renewed_after_an_hour_and_a_hundred_steps(
     job.resume_all(step=6)
     job.now_s += healthy_s
     job.tell(Progressed(worker=0, generation=1, step=5 + steps, published=5 + steps))
-    assert len(lose_rank_one()) == forgiven
-    assert job.machine.snapshot()["restarts"] == 1 + forgiven
+    assert len(lose_rank_one()) == renewed
+    assert job.machine.snapshot()["restarts"] == 1 + renewed
 
 
 def test_restarted_controller_restores_the_time_of_the_last_restart() -> None:
@@ -279,7 +279,7 @@ def test_reports_from_a_fenced_worker_are_ignored() -> None:
     job.die(1)
     job.let_time_pass(0.02)
     before = job.generation
-    complain(job, 1, generation=1)
+    report_failure(job, 1, generation=1)
     job.tell(Progressed(worker=1, generation=1, step=99, published=99))
     job.let_time_pass(1)
     assert job.generation == before and job.machine.snapshot()["published"] == 5
@@ -298,7 +298,7 @@ def test_invalid_config_names_the_field() -> None:
 def test_snapshot_is_json_with_ranks_spares_and_incident() -> None:
     job = training()
     job.die(1)
-    picture = json.loads(json.dumps(job.machine.snapshot()))
-    assert picture["state"] == "recovering" and picture["incident"]["rank"] == 1
-    assert [rank["worker"] for rank in picture["ranks"]] == [0, 1, 2]
-    assert picture["spares"][0]["worker"] == 3 and picture["free_slots"] == [{"node": "here", "slot": 1}]
+    snapshot = json.loads(json.dumps(job.machine.snapshot()))
+    assert snapshot["state"] == "recovering" and snapshot["incident"]["rank"] == 1
+    assert [rank["worker"] for rank in snapshot["ranks"]] == [0, 1, 2]
+    assert snapshot["spares"][0]["worker"] == 3 and snapshot["free_slots"] == [{"node": "here", "slot": 1}]

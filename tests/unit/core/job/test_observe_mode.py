@@ -11,7 +11,7 @@ from keepstep.core.events import (
     WorkerExited,
 )
 from keepstep.exit_codes import EXIT_PEER_LOST
-from tests.unit.core.detection.test_node_failure import answer, complain, two_and_a_spare_node
+from tests.unit.core.detection.test_node_failure import answer, report_failure, two_and_a_spare_node
 from tests.unit.core.harness import of
 
 
@@ -50,7 +50,7 @@ def test_silent_node_does_not_end_the_job() -> None:
     [incident] = job.persisted("incident_closed")
     assert incident["cause"] == "node" and not of(EndJob, job.past)
     job.tell(HeartbeatResumed(node="b"))
-    complain(job, 0)
+    report_failure(job, 0)
     job.let_time_pass(1.0)
     assert "no worker died" in job.persisted("incident_closed")[-1]["reason"], (
         "the node is no longer a suspect"

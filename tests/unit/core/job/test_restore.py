@@ -93,11 +93,11 @@ def test_incident_duration_includes_the_controller_outage(first_report: str) -> 
     job = training()
     again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
     again.now_s = job.now_s + 10
-    complaint = FailureReported(
+    failure_report = FailureReported(
         worker=0, generation=0, reason="connection closed", step=5, published=5, first_evidence_s=job.now_s
     )
     back = AgentJoined(node="here", slots=4, workers=(0, 2, 3), exited={1: -9})
-    for event in (back, complaint) if first_report == "death" else (complaint, back):
+    for event in (back, failure_report) if first_report == "death" else (failure_report, back):
         again.tell(event)
     again.tell(WorkerIdle(worker=3, readiness="hot"))
     again.let_time_pass(0.5)

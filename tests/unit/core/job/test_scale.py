@@ -9,7 +9,7 @@ from keepstep.core.events import AgentDisconnected, AgentJoined
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import changed_ranks, ranks_of
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.rank_index import NodePlayers
+from keepstep.core.state.rank_index import RankIndex
 
 
 def test_decision_time_grows_linearly_with_ranks():
@@ -18,20 +18,20 @@ def test_decision_time_grows_linearly_with_ranks():
 
 
 def test_incremental_indexes_match_a_full_scan() -> None:
-    chance, ranks, players = random.Random(7), tuple(range(1000)), NodePlayers()
+    rng, ranks, rank_workers = random.Random(7), tuple(range(1000)), RankIndex()
     workers = {
         number: Worker(number=number, node=f"node{number // 8}", slot=number % 8) for number in range(2000)
     }
     for spare in range(1000, 1040):
-        before, changed = ranks, sorted(chance.sample(range(1000), spare % 3))
+        before, changed = ranks, sorted(rng.sample(range(1000), spare % 3))
         after = list(ranks)
         for place, rank in enumerate(changed):
             after[rank] = 2 * spare - 1000 + place
         ranks = tuple(after)
         assert changed_ranks(before, ranks) == changed
         assert ranks_of([ranks[rank] for rank in changed], ranks) == changed
-        assert players.nodes_of(ranks, workers) == {workers[number].node for number in ranks}
-    assert players.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
+        assert rank_workers.nodes_of(ranks, workers) == {workers[number].node for number in ranks}
+    assert rank_workers.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
 
 
 def test_mass_disconnect_time_grows_linearly_with_nodes() -> None:
@@ -56,5 +56,5 @@ def test_probing_nodes_are_chosen_from_other_racks_of_a_large_job() -> None:
         labels = {"zone": "z", "rack": f"r{number // 512}"}
         machine.step(AgentJoined(node=f"n{number}", slots=1, labels=labels, peer="10.0.0.1:1"), 100.0)
     actions = machine.step(AgentDisconnected(node="n0", reason="cut"), 101.0)
-    askers = [int(action.by[1:]) for action in actions if isinstance(action, Probe)]
-    assert len(askers) == 3 and all(number // 512 for number in askers)
+    probers = [int(action.by[1:]) for action in actions if isinstance(action, Probe)]
+    assert len(probers) == 3 and all(number // 512 for number in probers)

@@ -18,7 +18,7 @@ from keepstep.core.events import (
     UsageRejected,
     WorkerFinished,
 )
-from tests.unit.core.harness import complain, of, started, training
+from tests.unit.core.harness import of, report_failure, started, training
 
 
 def test_the_job_ends_with_zero_when_all_have_finished() -> None:
@@ -35,7 +35,7 @@ def test_the_job_ends_with_zero_when_all_have_finished() -> None:
 def test_failure_report_after_the_final_barrier_releases_the_worker() -> None:
     job = training()
     job.tell(WorkerFinished(worker=0, step=10))
-    assert of(Release, complain(job, 1)) == [Release(workers=(1,))]
+    assert of(Release, report_failure(job, 1)) == [Release(workers=(1,))]
     job.let_time_pass(1)
     assert job.generation.number == 0
 
@@ -44,7 +44,7 @@ def test_script_exception_ends_the_job_with_the_workers_code() -> None:
     job = training()
     job.tell(ScriptFailed(worker=1, summary="ValueError: no", traceback="Traceback: ..."))
     assert "ValueError: no\nTraceback" in job.said()
-    complain(job, 0)
+    report_failure(job, 0)
     [end] = of(EndJob, job.die(1, status=3))
     assert end.exit_code == 3 and job.generation.number == 0
 
@@ -83,16 +83,16 @@ def test_early_exit_of_one_rank_ends_the_job_when_others_continue() -> None:
     job = training()
     job.die(1, status=0)
     assert of(EndJob, job.let_time_pass(10)) == []
-    complain(job, 0)
+    report_failure(job, 0)
     [end] = of(EndJob, job.let_time_pass(1))
     assert end.exit_code == 1 and "rank 1: worker 1 exited early with status 0" in end.reason
 
 
 def test_announced_exit_ends_the_job_with_its_code_even_if_slow() -> None:
     job = training()
-    complain(job, 0)
+    report_failure(job, 0)
     job.tell(ScriptEnded(worker=1, step=6, published=6))
-    complain(job, 2)
+    report_failure(job, 2)
     assert of(EndJob, job.let_time_pass(3)) == [] and job.generation.number == 0
     [end] = of(EndJob, job.die(1, status=17))
     assert end.exit_code == 17
@@ -104,20 +104,20 @@ def test_exit_in_setup_keeps_its_code_and_status_zero_is_a_usage_error() -> None
     for status, code in ((17, 17), (0, 2)):
         job = started()
         job.tell(ScriptEnded(worker=1, refusal="there is no loop"))
-        complain(job, 0)
+        report_failure(job, 0)
         job.let_time_pass(3)
         [end] = of(EndJob, job.die(1, status=status))
         assert end.exit_code == code and ("no loop" in end.reason) is (code == 2)
 
 
 def test_job_waits_for_exiting_ranks_until_one_continues() -> None:
-    for goes_on in (False, True):
+    for continues in (False, True):
         job = training()
         for worker in (0, 1, 2):
             job.tell(ScriptEnded(worker=worker))
         assert of(EndJob, job.die(1, status=17)) == []
         assert of(EndJob, job.die(0, status=18)) == []
-        [end] = of(EndJob, complain(job, 2) if goes_on else job.die(2, status=0))
+        [end] = of(EndJob, report_failure(job, 2) if continues else job.die(2, status=0))
         assert end.exit_code == 17
 
 

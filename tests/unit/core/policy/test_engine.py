@@ -67,13 +67,13 @@ def place(job: Job, rank: int) -> tuple[str, int]:
 
 def finish_move(job: Job) -> None:
     """Complete the most recent migration."""
-    lend = of(ServeMigration, job.past)[-1]
-    [told] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    serve = of(ServeMigration, job.past)[-1]
+    [order] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
-    job.tell(MigrationTargetReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
+    job.tell(MigrationTargetReady(worker=order.worker, rank=order.rank, bytes=10, seconds=0.1))
     job.resume_all(7)
-    job.die(lend.worker, 0)
+    job.die(serve.worker, 0)
 
 
 def test_xid_79_rebuilds_the_rank_and_drains_its_node() -> None:
@@ -210,11 +210,11 @@ def test_signals_during_setup_are_deferred() -> None:
 
 def moved_at(rule: Rule, signals: Sequence[tuple[float, SignalSeen]]) -> list[float]:
     """Return the times at which a rule acts on a node with one rank."""
-    book, found = PolicyBook(Policy(rules=(rule,))), []
+    engine, found = PolicyBook(Policy(rules=(rule,))), []
     for at_s, signal in signals:
-        decision = book.judge(signal, Whereabouts(ranks=(0,), node_ranks=(0,)), at_s)
+        decision = engine.judge(signal, Whereabouts(ranks=(0,), node_ranks=(0,)), at_s)
         if decision is not None:
-            book.settle(decision, at_s)
+            engine.settle(decision, at_s)
             found.append(at_s)
     return found
 
@@ -237,7 +237,7 @@ def test_flapping_link_triggers_although_its_counter_pauses() -> None:
             counter=kind != "port_state",
         )  # fmt: skip
 
-    def story(*flaps: float) -> list[tuple[float, SignalSeen]]:
+    def history(*flaps: float) -> list[tuple[float, SignalSeen]]:
         found, count = [], 0.0
         for at_s in (10.0 * step for step in range(12)):
             down = at_s in flaps
@@ -246,9 +246,9 @@ def test_flapping_link_triggers_although_its_counter_pauses() -> None:
             found.append((at_s, port("port_state", 1.0 if down else 4.0, "warn" if down else "info")))
         return found
 
-    assert moved_at(rule, story(0.0, 20.0, 50.0)) == [50.0]
-    assert moved_at(rule, story(0.0, 90.0)) == []
-    assert moved_at(rule, story(0.0, 10.0)) == []
+    assert moved_at(rule, history(0.0, 20.0, 50.0)) == [50.0]
+    assert moved_at(rule, history(0.0, 90.0)) == []
+    assert moved_at(rule, history(0.0, 10.0)) == []
 
 
 @pytest.mark.parametrize("how", [{"policy": Policy(dry_run=True)}, {"observe": True}])
@@ -266,13 +266,13 @@ def test_dry_run_records_decisions_without_acting(how: dict) -> None:
 
 def test_spare_budget_and_per_rank_limit_are_enforced() -> None:
     rule = Rule(name="hot", kind="temperature", action=Act.MIGRATE, cooldown_s=0.0)
-    book = PolicyBook(Policy(rules=(rule,), spares_per_hour=3, moves_per_rank_per_hour=2))
+    engine = PolicyBook(Policy(rules=(rule,), spares_per_hour=3, moves_per_rank_per_hour=2))
     did = []
     for at_s, rank in ((0, 0), (10, 0), (20, 0), (30, 1), (40, 2), (HOUR_S + 1, 0), (HOUR_S + 2, 2)):
         where = Whereabouts(ranks=(rank,), node_ranks=(rank,))
-        decision = book.judge(reading("nvml", "temperature", 1.0), where, float(at_s))
+        decision = engine.judge(reading("nvml", "temperature", 1.0), where, float(at_s))
         assert decision is not None
-        book.settle(decision, float(at_s))
+        engine.settle(decision, float(at_s))
         did.append((decision.did.value, decision.refused[:6]))
     yes = ("migrate", "")
     assert did == [yes, yes, ("alert", "rank 0"), yes, ("alert", "3 of 3"), yes, ("alert", "3 of 3")]
@@ -294,24 +294,24 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
     job.tell(xid(94, slot=1))
     entries = [action for action in job.past if isinstance(action, Persist)]
     machine = JobMachine.resume(job.machine.config, entries)
-    assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_barred
-    machine.state.policy.recall(1.0)  # its clock was reset
+    assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_quarantined
+    machine.state.policy.restore(1.0)  # its clock was reset
     assert [rank for _, rank in machine.state.policy.spent] == [0, 1]
     rule = next(rule for rule in DEFAULT_RULES if rule.name == "slow-rank")
-    assert machine.state.policy.quiet_until_s[(rule.name, 0)] == pytest.approx(1.0 + rule.cooldown_s)
+    assert machine.state.policy.cooldown_until_s[(rule.name, 0)] == pytest.approx(1.0 + rule.cooldown_s)
 
 
 def test_rejected_action_uses_no_budget_and_is_retried() -> None:
     job = cluster(nodes=1, spares=0, slots=2)  # no capacity to rebuild
     job.tell(xid(94))
-    book = job.machine.state.policy
-    assert decisions(job)[-1]["refused"] and not book.spent and not book.moved
+    engine = job.machine.state.policy
+    assert decisions(job)[-1]["refused"] and not engine.spent and not engine.moved
     job.tell(xid(94), RETRY_S / 2)
     assert len(decisions(job)) == 1
     job.tell(AgentJoined(node="n1", slots=1, peer="n1:1"))
     job.tell(xid(94), RETRY_S)
     assert [note["refused"] == "" for note in decisions(job)] == [False, True]
-    assert [rank for _, rank in book.spent] == [0]
+    assert [rank for _, rank in engine.spent] == [0]
 
 
 def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
@@ -320,14 +320,14 @@ def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
     job.tell(WorkerExited(worker=0, status=-9))
     job.let_time_pass(1)
     job.resume_all(6)
-    assert place(job, 0)[0] == "n1" and job.machine.state.policy_barred == {("n0", 0)}
+    assert place(job, 0)[0] == "n1" and job.machine.state.policy_quarantined == {("n0", 0)}
     job.tell(AgentLost(node="n1", reason="its power is gone"))
     job.let_time_pass(5)
     assert (of(StartWorker, job.past)[-1].node, of(StartWorker, job.past)[-1].slot) == ("n0", 0)
     assert "reusing slot 0 of n0 despite the policy's quarantine" in job.said()
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries).state
-    assert not again.policy_barred and not again.members.quarantined
+    assert not again.policy_quarantined and not again.members.quarantined
 
 
 @pytest.mark.parametrize("drained_by", ["policy", "user"])
@@ -347,7 +347,7 @@ def test_drained_node_is_reused_only_if_the_policy_drained_it(drained_by: str) -
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries).state
     assert again.moves.draining == job.machine.state.moves.draining
-    assert again.policy_barred == job.machine.state.policy_barred
+    assert again.policy_quarantined == job.machine.state.policy_quarantined
 
 
 SIGNALS = st.one_of(
@@ -371,28 +371,28 @@ SIGNALS = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(
-    story=st.lists(st.tuples(SIGNALS, st.sampled_from((0.1, 11.0, 700.0))), max_size=60),
+    history=st.lists(st.tuples(SIGNALS, st.sampled_from((0.1, 11.0, 700.0))), max_size=60),
     budget=st.integers(0, 6),
     per_rank=st.integers(0, 3),
 )
 def test_no_rank_is_moved_more_often_than_the_policy_allows(
-    story: list[tuple[SignalSeen, float]], budget: int, per_rank: int
+    history: list[tuple[SignalSeen, float]], budget: int, per_rank: int
 ) -> None:
     """Every migration completes immediately, which is the worst case for the limits."""
     eager = tuple(replace(rule, cooldown_s=min(rule.cooldown_s, 20.0)) for rule in DEFAULT_RULES)
-    book = PolicyBook(Policy(rules=eager, spares_per_hour=budget, moves_per_rank_per_hour=per_rank))
+    engine = PolicyBook(Policy(rules=eager, spares_per_hour=budget, moves_per_rank_per_hour=per_rank))
     places = {0: ("n0", 0), 1: ("n0", 1), 2: ("n1", 0)}
     free = [("n1", 1), ("n2", 0), ("n2", 1)]
     moves: list[tuple[float, int]] = []
     now_s = 0.0
-    for signal, after_s in story:
+    for signal, after_s in history:
         now_s += after_s
         on_node = tuple(rank for rank, (node, _) in places.items() if node == signal.node)
         here = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = book.judge(signal, Whereabouts(ranks=here, node_ranks=on_node), now_s)
+        decision = engine.judge(signal, Whereabouts(ranks=here, node_ranks=on_node), now_s)
         if decision is None:
             continue
-        book.settle(decision, now_s)
+        engine.settle(decision, now_s)
         if decision.refused:
             continue
         assert decision.reason

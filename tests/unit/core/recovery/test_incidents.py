@@ -20,7 +20,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.state.incident import Incident
-from tests.unit.core.harness import complain, learn, of, started, training
+from tests.unit.core.harness import learn, of, report_failure, started, training
 
 # ---- suspicions and failure reports --------------------------------------------------------------
 
@@ -42,7 +42,7 @@ def test_a_stopped_rank_is_fenced_and_killed_with_its_evidence_kept() -> None:
 
 def test_failure_report_without_a_death_reconnects_the_same_workers() -> None:
     job = training()
-    complain(job, 1)
+    report_failure(job, 1)
     assert job.let_time_pass(0.1) == []
     job.let_time_pass(0.1)
     assert (job.generation.number, job.generation.ranks) == (1, (0, 1, 2))
@@ -52,7 +52,7 @@ def test_failure_report_without_a_death_reconnects_the_same_workers() -> None:
 
 def test_death_within_the_grace_period_explains_a_failure_report() -> None:
     job = training()
-    complain(job, 0)
+    report_failure(job, 0)
     seen_s = job.now_s
     job.let_time_pass(0.1)
     job.die(1)
@@ -65,7 +65,7 @@ def test_failure_report_of_an_older_generation_is_ignored() -> None:
     job = training()
     job.die(1)
     job.let_time_pass(0.02)
-    complain(job, 0, generation=0)
+    report_failure(job, 0, generation=0)
     job.let_time_pass(1)
     assert job.generation.number == 1
 
@@ -73,14 +73,14 @@ def test_failure_report_of_an_older_generation_is_ignored() -> None:
 def test_repeated_failed_generations_end_the_job() -> None:
     job = training(same_map_limit=2)
     for _ in range(3):
-        complain(job, 1)
+        report_failure(job, 1)
         job.let_time_pass(0.2)
     assert "2 consecutive generations failed to resume training" in of(EndJob, job.past)[0].reason
 
 
 def test_failure_report_in_setup_restarts_all_ranks() -> None:
     job = started()
-    complain(job, 1)
+    report_failure(job, 1)
     assert len(of(KillWorker, job.let_time_pass(0.2))) == 4
 
 
@@ -95,7 +95,7 @@ def test_a_late_report_of_an_old_generation_does_not_close_the_incident() -> Non
 
 def test_overdue_failure_report_does_not_busy_loop_while_deaths_are_collected() -> None:
     job = training(gather_s=5.0)
-    complain(job, 0)
+    report_failure(job, 0)
     job.die(1)
     job.now_s += 1.0
     due_s = job.machine.next_deadline_s(job.now_s)
@@ -104,9 +104,9 @@ def test_overdue_failure_report_does_not_busy_loop_while_deaths_are_collected() 
 
 def test_waiting_without_spares_does_not_busy_loop() -> None:
     job = training(spares=0, max_restarts=0)
-    complain(job, 0)
+    report_failure(job, 0)
     job.tell(WorkerExited(worker=1, status=-9))
-    complain(job, 2)
+    report_failure(job, 2)
     job.let_time_pass(500)
 
 

@@ -24,13 +24,13 @@ def closed(job: Job) -> list[dict]:
     return job.persisted("incident_closed")
 
 
-def touched(job: Job) -> list[object]:
+def disruptive_actions(job: Job) -> list[object]:
     """Return the actions that observe mode must never take once the job has started."""
     begun = job.past.index(of(Announce, job.past)[0])
     return [a for a in job.past[begun + 1 :] if isinstance(a, (Announce, KillWorker, StartWorker))]
 
 
-def twins(job: Job, *shards: str, digest: str = "d") -> None:
+def send_fingerprints(job: Job, *shards: str, digest: str = "d") -> None:
     for rank, shard in enumerate(shards):
         job.tell(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest=digest))
 
@@ -40,7 +40,7 @@ def twins(job: Job, *shards: str, digest: str = "d") -> None:
 
 def test_observed_death_is_recorded_and_ends_the_job() -> None:
     job = training(observe=True)
-    twins(job, "a", "a", "a")
+    send_fingerprints(job, "a", "a", "a")
     job.die(1)
     job.let_time_pass(0.02)
     [incident] = closed(job)
@@ -49,7 +49,7 @@ def test_observed_death_is_recorded_and_ends_the_job() -> None:
     assert would["generation"] == 1 and would["replacements"] == {"1": 3} and would["course"] == "rebuilt"
     assert would["steps_lost"] == 0 and would["steps_recomputed"] == 1
     assert "would start generation 1 and promote worker 3 to rank 1" in would["text"]
-    assert of(EndJob, job.past)[0].exit_code == 137 and touched(job) == []
+    assert of(EndJob, job.past)[0].exit_code == 137 and disruptive_actions(job) == []
 
 
 def test_observed_death_without_a_spare_lists_the_vacant_rank() -> None:
@@ -63,7 +63,7 @@ def test_observed_death_without_a_spare_lists_the_vacant_rank() -> None:
 
 def test_observed_loss_of_the_last_copy_reports_the_lost_steps() -> None:
     job = training(observe=True, published=40)
-    twins(job, "a", "a", "b")
+    send_fingerprints(job, "a", "a", "b")
     job.die(2)
     job.let_time_pass(0.02)
     would = closed(job)[0]["would"]
@@ -76,7 +76,7 @@ def test_observed_death_in_setup_reports_a_restart() -> None:
     job.die(0)
     job.let_time_pass(0.02)
     assert closed(job)[0]["would"]["course"] == "restarted_in_setup"
-    assert of(EndJob, job.past)[0].exit_code == 137 and touched(job) == []
+    assert of(EndJob, job.past)[0].exit_code == 137 and disruptive_actions(job) == []
 
 
 def test_observed_suspect_is_recorded_once_and_not_killed() -> None:
@@ -87,7 +87,7 @@ def test_observed_suspect_is_recorded_once_and_not_killed() -> None:
     assert (
         incident["resolution"] == "observed" and "would fence and kill worker 2" in incident["would"]["text"]
     )
-    assert touched(job) == [] and job.machine.snapshot()["state"] == "running"
+    assert disruptive_actions(job) == [] and job.machine.snapshot()["state"] == "running"
 
 
 def test_survivors_that_exit_after_failed_collectives_are_not_victims() -> None:
@@ -126,8 +126,8 @@ def test_observed_hardware_error_ends_the_job_with_the_workers_code() -> None:
 def test_failed_record_check_unprotects_only_that_rank() -> None:
     job = training()
     job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
-    shield = job.machine.snapshot()["protection"]
-    assert shield == {"on": False, "reason": f"rank 1: {FULL}", "ranks": [1]}
+    protection_status = job.machine.snapshot()["protection"]
+    assert protection_status == {"on": False, "reason": f"rank 1: {FULL}", "ranks": [1]}
     assert job.said().count("protection off: rank 1: worker 1") == 1
     job.die(2)
     job.let_time_pass(0.02)
@@ -155,10 +155,14 @@ def test_protection_resumes_when_the_check_passes() -> None:
 
 def test_differing_replicas_disable_protection_but_training_continues() -> None:
     job = training()
-    twins(job, "a", "a")
+    send_fingerprints(job, "a", "a")
     job.tell(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
-    shield = job.machine.snapshot()["protection"]
-    assert not shield["on"] and "differ" in shield["reason"] and shield["ranks"] == []
+    protection_status = job.machine.snapshot()["protection"]
+    assert (
+        not protection_status["on"]
+        and "differ" in protection_status["reason"]
+        and protection_status["ranks"] == []
+    )
     assert of(EndJob, job.past) == [] and job.machine.snapshot()["state"] == "running"
     job.die(0)
     job.let_time_pass(0.02)
@@ -171,7 +175,7 @@ def test_restarted_controller_restores_the_protection_status(cause: str) -> None
     if cause == "record":
         job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
     else:
-        twins(job, "a", "a")
+        send_fingerprints(job, "a", "a")
         job.tell(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries)

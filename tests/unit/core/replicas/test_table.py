@@ -40,7 +40,7 @@ def hashed(rank: int, shard: int, *, parameters: str = "", step: int = 2) -> Fin
     )
 
 
-def book(shards: list[int], **hashes: str) -> ReplicaBook:
+def make_table(shards: list[int], **hashes: str) -> ReplicaBook:
     """Return a table with one rank per entry of `shards`. Passing r2="x" gives rank 2 a different digest."""
     made = ReplicaBook(len(shards))
     for rank, shard in enumerate(shards):
@@ -54,7 +54,7 @@ def on(*nodes: str) -> dict[int, Holder]:
 
 
 def test_replicas_on_two_nodes_are_counted_and_verified() -> None:
-    table = book([0, 1, 0, 1]).table(on("a", "a", "b", "b"))
+    table = make_table([0, 1, 0, 1]).table(on("a", "a", "b", "b"))
     line, level = replica_line(table)
     assert line == (
         "state: 6 GB in 2 shards, every shard has 2 live copies on 2 nodes; per-rank state: 3 tensors "
@@ -69,7 +69,7 @@ def test_replicas_on_two_nodes_are_counted_and_verified() -> None:
 
 
 def test_shard_without_a_replica_is_reported_with_its_size_and_cost() -> None:
-    table = book([0, 1, 1]).table(on("a", "a", "b"))
+    table = make_table([0, 1, 1]).table(on("a", "a", "b"))
     line, level = replica_line(table)
     assert level == "warning"
     assert "rank 0 has no replica: if it is lost, all ranks roll back to the script's own checkpoint" in line
@@ -97,7 +97,7 @@ def fields(event: StateDescribed) -> dict[str, object]:
 
 
 def test_differing_digests_are_reported_as_an_error() -> None:
-    made = book([0, 0, 0], r2="other")
+    made = make_table([0, 0, 0], r2="other")
     table = made.table(on("a", "a", "b"))
     rows = {row["part"]: row for row in table["parts"]}
     assert (rows["parameters"]["check"], rows["parameters"]["differing_ranks"]) == ("differs", [2])
@@ -108,13 +108,13 @@ def test_differing_digests_are_reported_as_an_error() -> None:
 
 
 def test_all_copies_on_one_node_cause_a_warning() -> None:
-    line, level = replica_line(book([0, 1, 0, 1]).table(on("a", "a", "a", "b")))
+    line, level = replica_line(make_table([0, 1, 0, 1]).table(on("a", "a", "a", "b")))
     assert level == "warning"
     assert "all copies of shard 0 (ranks 0, 2) are on node a" in line
 
 
 def test_dead_worker_is_not_counted_as_a_copy() -> None:
-    table = book([0, 0, 0]).table(on("a", "", "b"))
+    table = make_table([0, 0, 0]).table(on("a", "", "b"))
     assert table["least_copies"] == 2
     assert table["shards"][0]["workers"] == [0, 2]
 
@@ -128,7 +128,7 @@ def test_digests_of_different_steps_are_not_compared() -> None:
 
 
 def test_table_round_trips_through_the_ledger() -> None:
-    made = book([0, 1, 0, 1], r3="other")
+    made = make_table([0, 1, 0, 1], r3="other")
     again = ReplicaBook.load(json.loads(json.dumps(made.body())))
     places = on("a", "a", "b", "b")
     assert again.table(places) == made.table(places)
@@ -170,7 +170,7 @@ def of_two_nodes() -> Job:
     return job
 
 
-def speak(job: Job) -> None:
+def describe_all_ranks(job: Job) -> None:
     for rank, worker in enumerate(job.generation.ranks):
         job.tell(FingerprintTaken(**{**fields(hashed(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
         job.tell(StateDescribed(**{**fields(described(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
@@ -179,7 +179,7 @@ def speak(job: Job) -> None:
 def test_summary_is_logged_when_complete_and_after_a_recovery() -> None:
     job = of_two_nodes()
     assert job.machine.replicas()["line"] == "not known yet: 0 of 3 ranks have made two updates"
-    speak(job)
+    describe_all_ranks(job)
     lines = [a.text for a in of(Log, job.past) if a.text.startswith("state: ")]
     assert lines == [
         "state: 3 GB in 1 shard, with 3 live copies on 2 nodes; per-rank state: 3 tensors and values "
@@ -208,7 +208,7 @@ def test_table_is_restored_from_the_ledger() -> None:
     from keepstep.core.actions import Persist
 
     job = of_two_nodes()
-    speak(job)
+    describe_all_ranks(job)
     entries = of(Persist, job.past)
     resumed = JobMachine.resume(job.machine.config, entries)
     assert resumed.state.replicas.complete
@@ -219,7 +219,7 @@ def test_table_is_restored_from_the_ledger() -> None:
 
 def test_restart_and_non_members_contribute_nothing_to_the_table() -> None:
     job = of_two_nodes()
-    speak(job)
+    describe_all_ranks(job)
     job.machine.state.restarting = True
     assert job.machine.replicas()["least_copies"] == 0
     job = Job(JobMachine(JobConfig(world_size=3, spares=1)))

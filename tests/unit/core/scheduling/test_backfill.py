@@ -26,7 +26,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.state.backfill import KEPT_ENDED, MOST_WAITING, FillStage
+from keepstep.core.state.backfill import MAX_FINISHED, MAX_QUEUED, BackfillStage
 from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, training
 
@@ -46,7 +46,7 @@ def die(job: Job, worker: int) -> list[Action]:
     return job.die(worker) + job.let_time_pass(0.05)
 
 
-def stage(job: Job, fill: int) -> FillStage:
+def stage(job: Job, fill: int) -> BackfillStage:
     return job.machine.state.fill.jobs[fill].stage
 
 
@@ -56,22 +56,22 @@ def test_job_runs_on_a_spares_slot_and_its_exit_code_is_logged() -> None:
     assert (start.fill, start.run, start.node, start.slot) == (1, 1, "here", 3)
     assert start.command == ("make", "coffee") and start.directory == "/x" and not start.resume
     left(job, 1, status=3)
-    assert stage(job, 1) is FillStage.FAILED and "(exited with code 3)" in job.said()
+    assert stage(job, 1) is BackfillStage.FAILED and "(exited with code 3)" in job.said()
     [start] = of(StartBackfill, add(job))
     left(job, 2, status=0)
-    assert stage(job, 2) is FillStage.DONE
+    assert stage(job, 2) is BackfillStage.DONE
     assert not job.let_time_pass(100.0), "a finished job is not retried"
 
 
 def test_death_evicts_the_job_before_the_spare_is_used() -> None:
     job = training(spares=1)
     add(job)
-    told = die(job, 1)
-    assert of(StopBackfill, told) == [StopBackfill(fill=1, run=1, node="here")] and not of(Announce, told)
-    assert not of(Announce, job.let_time_pass(30.0)) and stage(job, 1) is FillStage.LEAVING
+    sent = die(job, 1)
+    assert of(StopBackfill, sent) == [StopBackfill(fill=1, run=1, node="here")] and not of(Announce, sent)
+    assert not of(Announce, job.let_time_pass(30.0)) and stage(job, 1) is BackfillStage.LEAVING
     [announced] = of(Announce, left(job, 1, status=0))
     assert announced.generation.ranks == (0, 3, 2), "the spare that was idle throughout"
-    assert stage(job, 1) is FillStage.QUEUED, "an evicted job is requeued even if it exits with 0"
+    assert stage(job, 1) is BackfillStage.QUEUED, "an evicted job is requeued even if it exits with 0"
     assert "backfill job 1 has left slot 3 of here within 0.50 s" in job.said()
     assert not of(StartBackfill, job.let_time_pass(0.1)), "no slot is idle yet"
 
@@ -94,9 +94,9 @@ def test_spare_without_a_backfill_job_is_preferred() -> None:
     job = training(spares=2)
     [start] = of(StartBackfill, add(job))
     assert start.slot == 4, "the best spare's slot is used last"
-    told = die(job, 0)
-    assert not of(StopBackfill, told)
-    assert of(Announce, told)[0].generation.ranks == (3, 1, 2)
+    sent = die(job, 0)
+    assert not of(StopBackfill, sent)
+    assert of(Announce, sent)[0].generation.ranks == (3, 1, 2)
 
 
 def test_lowest_priority_and_newest_jobs_are_evicted_first_and_start_last() -> None:
@@ -131,8 +131,8 @@ def test_migration_evicts_the_jobs_it_needs_and_then_proceeds() -> None:
         add(job)
     assert [end.fill for end in of(StopBackfill, job.tell(DrainRequested(node="b", reason="fan")))] == [2, 1]
     assert "backfill job 2 to leave" in str(job.machine.snapshot()["moves"])
-    lends = of(ServeMigration, left(job, 2)) + of(ServeMigration, left(job, 1))
-    assert [lend.worker for lend in lends] == [2, 3]
+    serves = of(ServeMigration, left(job, 2)) + of(ServeMigration, left(job, 1))
+    assert [serve.worker for serve in serves] == [2, 3]
 
 
 def test_migration_to_a_node_with_a_backfill_job_is_accepted() -> None:
@@ -165,11 +165,11 @@ def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
     add(job)
     add(job)
     job.tell(BackfillRemoved(fill=2))
-    assert stage(job, 2) is FillStage.REMOVED
+    assert stage(job, 2) is BackfillStage.REMOVED
     assert of(StopBackfill, job.tell(BackfillRemoved(fill=1)))
     assert job.machine.refusal(BackfillRemoved(fill=1)) == "backfill job 1 is already being removed"
     left(job, 1)
-    assert stage(job, 1) is FillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
+    assert stage(job, 1) is BackfillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
 
 
 @pytest.mark.parametrize(
@@ -181,19 +181,19 @@ def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
 )
 def test_rejected_request_has_a_reason(event: BackfillAdded | BackfillRemoved, text: str) -> None:
     job = training(spares=0)
-    for _ in range(MOST_WAITING):
+    for _ in range(MAX_QUEUED):
         add(job)
     assert text in str(job.machine.refusal(event))
 
 
 def test_old_finished_jobs_are_dropped_and_numbers_are_not_reused() -> None:
     job = training(spares=1)
-    for number in range(1, KEPT_ENDED + 11):
+    for number in range(1, MAX_FINISHED + 11):
         add(job)
         left(job, number, status=0)
-    assert len(job.machine.state.fill.jobs) == KEPT_ENDED
+    assert len(job.machine.state.fill.jobs) == MAX_FINISHED
     add(job)
-    assert max(job.machine.state.fill.jobs) == KEPT_ENDED + 11
+    assert max(job.machine.state.fill.jobs) == MAX_FINISHED + 11
 
 
 def test_job_is_requeued_when_its_node_or_agent_is_lost() -> None:
@@ -204,7 +204,7 @@ def test_job_is_requeued_when_its_node_or_agent_is_lost() -> None:
     assert again.node != start.node and again.resume
     spare = next(w.number for w in job.machine.state.members.of_node(again.node))
     job.tell(AgentJoined(node=again.node, slots=1, workers=(spare,), fills={1: 2}))
-    assert stage(job, 1) is FillStage.RUNNING, "its agent still has it"
+    assert stage(job, 1) is BackfillStage.RUNNING, "its agent still has it"
     job.tell(AgentJoined(node=again.node, slots=1, workers=(spare,)))
     assert [start.run for start in of(StartBackfill, job.past)][-1] == 3, "it was lost with its agent"
     came_back = job.tell(AgentJoined(node=start.node, slots=1, fills={1: 1, 9: 4}))
@@ -234,8 +234,8 @@ def test_queue_survives_a_controller_restart() -> None:
     for worker in (0, 2, 3):
         if worker == 3:
             later.tell(WorkerIdle(worker=3, readiness="warm"))
-    told = left(later, 1) + later.let_time_pass(5.0)
-    assert any(a.generation.ranks == (0, 3, 2) for a in of(Announce, told))
+    sent = left(later, 1) + later.let_time_pass(5.0)
+    assert any(a.generation.ranks == (0, 3, 2) for a in of(Announce, sent))
     assert [one.command for one in later.machine.state.fill.queued()] == [("second",), ("first",)]
 
 
@@ -261,8 +261,8 @@ def test_hot_spare_over_the_memory_limit_is_replaced_by_a_warm_one() -> None:
     assert kill.worker == 3 and "spares stay warm" in kill.reason
     die(job, 3)
     job.let_time_pass(10.0)
-    told = job.tell(WorkerIdle(worker=4, readiness="warm"))
-    assert not of(StandBy, told) and of(StartBackfill, add(job)), "a warm spare's slot is idle too"
+    sent = job.tell(WorkerIdle(worker=4, readiness="warm"))
+    assert not of(StandBy, sent) and of(StartBackfill, add(job)), "a warm spare's slot is idle too"
     entries = [action for action in job.past if isinstance(action, Persist)]
     assert JobMachine.resume(job.machine.config, entries).state.spares_stay_warm
 

@@ -45,15 +45,15 @@ from tests.unit.core.harness import Job, of, training
 
 def prepare(job: Job, rank: int, **more: str) -> Prepare:
     """Request a migration, have the source reply, and return the target's `Prepare`."""
-    [lend] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
-    [told] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    [serve] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
+    [sent] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
-    return told
+    return sent
 
 
-def ready(job: Job, told: Prepare) -> list[Action]:
-    return job.tell(MigrationTargetReady(worker=told.worker, rank=told.rank, bytes=10, seconds=0.1))
+def ready(job: Job, sent: Prepare) -> list[Action]:
+    return job.tell(MigrationTargetReady(worker=sent.worker, rank=sent.rank, bytes=10, seconds=0.1))
 
 
 def vote(job: Job, worker: int, target: int = 6) -> list[Action]:
@@ -74,10 +74,10 @@ def vote(job: Job, worker: int, target: int = 6) -> list[Action]:
 
 def test_migration_is_announced_ahead_and_retires_its_source_after_resuming() -> None:
     job = training(spares=1)
-    told = prepare(job, 1)
-    assert (told.worker, told.rank, told.source, told.address) == (3, 1, 1, "x:1")
+    sent = prepare(job, 1)
+    assert (sent.worker, sent.rank, sent.source, sent.address) == (3, 1, 1, "x:1")
     assert job.generation.number == 0, "nothing is announced while the target prepares"
-    [ahead] = of(Announce, ready(job, told))
+    [ahead] = of(Announce, ready(job, sent))
     assert ahead.ahead and ahead.generation.planned
     assert ahead.generation.ranks == (0, 3, 2) and ahead.generation.donors == {1: 1}
     [now] = of(Announce, vote(job, 0))
@@ -95,9 +95,9 @@ def test_migration_is_announced_ahead_and_retires_its_source_after_resuming() ->
 def test_incident_records_the_final_copy() -> None:
     """The first copy does not fit into a step, so the source pauses for the second."""
     job = training(spares=1)
-    told = prepare(job, 1)
-    job.tell(MigrationTargetReady(worker=told.worker, rank=1, bytes=0, seconds=0.0, fits=False))
-    job.tell(MigrationTargetReady(worker=told.worker, rank=1, bytes=10, seconds=0.1, fits=True))
+    sent = prepare(job, 1)
+    job.tell(MigrationTargetReady(worker=sent.worker, rank=1, bytes=0, seconds=0.0, fits=False))
+    job.tell(MigrationTargetReady(worker=sent.worker, rank=1, bytes=10, seconds=0.1, fits=True))
     vote(job, 0)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
@@ -107,18 +107,18 @@ def test_incident_records_the_final_copy() -> None:
 
 def test_target_that_dies_while_preparing_is_replaced_without_an_incident() -> None:
     job = training(spares=2)
-    told = prepare(job, 1)
-    [lend] = of(ServeMigration, job.die(told.worker))
-    assert lend.target == 4 and job.generation.number == 0 and job.machine.state.incident is None
+    sent = prepare(job, 1)
+    [serve] = of(ServeMigration, job.die(sent.worker))
+    assert serve.target == 4 and job.generation.number == 0 and job.machine.state.incident is None
 
 
 def test_migration_is_canceled_after_three_lost_targets() -> None:
     job = training(spares=3)
-    told = prepare(job, 1)
+    sent = prepare(job, 1)
     for target in (3, 4, 5):
         job.die(target)
     assert not job.machine.state.moves.by_rank and "3 targets in a row were lost" in job.said()
-    assert told.worker == 3 and job.generation.number == 0
+    assert sent.worker == 3 and job.generation.number == 0
 
 
 def test_the_source_takes_its_rank_back_when_the_target_dies_in_the_switch() -> None:
@@ -136,42 +136,42 @@ def test_prepared_target_replaces_a_source_that_dies() -> None:
     job = training(spares=2)
     for spare in (3, 4):
         job.tell(WorkerIdle(worker=spare, readiness="hot"))
-    told = prepare(job, 2)
-    other = 3 if told.worker == 4 else 4
+    sent = prepare(job, 2)
+    other = 3 if sent.worker == 4 else 4
     job.die(2)
     job.let_time_pass(0.1)
-    assert job.generation.ranks == (0, 1, told.worker) and other not in job.generation.ranks
+    assert job.generation.ranks == (0, 1, sent.worker) and other not in job.generation.ranks
     job.resume_all(7)
     assert not job.machine.state.moves.by_rank
 
 
 def test_other_ranks_failure_uses_an_unclaimed_spare() -> None:
     job = training(spares=2)
-    told = prepare(job, 2)
+    sent = prepare(job, 2)
     job.die(0)
     job.let_time_pass(0.1)
-    assert told.worker not in job.generation.ranks
+    assert sent.worker not in job.generation.ranks
 
 
 def test_migration_starts_over_after_another_ranks_failure() -> None:
     job = training(spares=2)
-    told = prepare(job, 2)
+    sent = prepare(job, 2)
     job.die(0)
     job.let_time_pass(0.1)
     job.resume_all(7)
-    assert [(lend.worker, lend.target) for lend in of(ServeMigration, job.past)] == [(2, told.worker)] * 2
+    assert [(serve.worker, serve.target) for serve in of(ServeMigration, job.past)] == [(2, sent.worker)] * 2
 
 
 def test_migration_waits_for_the_eviction_of_a_backfill_job() -> None:
     job = training(spares=0, slots=4)
     job.tell(BackfillAdded(command=("x",), directory=""))
     [start] = of(StartBackfill, job.past)
-    told = job.tell(MigrationRequested(rank=1))
-    [worker], [end] = of(StartWorker, told), of(StopBackfill, told)
+    sent = job.tell(MigrationRequested(rank=1))
+    [worker], [end] = of(StartWorker, sent), of(StopBackfill, sent)
     assert (worker.node, worker.slot) == (start.node, start.slot) and end.fill == 1
     assert not of(ServeMigration, job.tell(WorkerIdle(worker=worker.worker, readiness="warm")))
-    [lend] = of(ServeMigration, job.tell(BackfillEnded(fill=1, run=1, status=-15)))
-    assert lend.target == worker.worker
+    [serve] = of(ServeMigration, job.tell(BackfillEnded(fill=1, run=1, status=-15)))
+    assert serve.target == worker.worker
 
 
 def test_failure_during_the_switch_keeps_the_donor_until_all_have_resumed() -> None:
@@ -206,8 +206,8 @@ def test_migration_without_a_spare_starts_a_worker() -> None:
     job = training(spares=0, slots=4)
     [start] = of(StartWorker, job.tell(MigrationRequested(rank=1)))
     assert job.machine.state.moves.by_rank[1].waits == f"worker {start.worker} to start"
-    [lend] = of(ServeMigration, job.tell(WorkerIdle(worker=start.worker, readiness="warm")))
-    assert (lend.worker, lend.target) == (1, start.worker)
+    [serve] = of(ServeMigration, job.tell(WorkerIdle(worker=start.worker, readiness="warm")))
+    assert (serve.worker, serve.target) == (1, start.worker)
 
 
 @pytest.mark.parametrize(
@@ -231,8 +231,8 @@ def test_migration_uses_only_the_requested_node() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 1}, world_size=4, shards="xxxx")
     workers = job.machine.state.members.workers
     for rank, node in ((0, "d"), (1, "c")):
-        [lend] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, to=node)))
-        assert workers[lend.target].node == node
+        [serve] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, to=node)))
+        assert workers[serve.target].node == node
     assert "node d is full" in str(job.machine.refusal(MigrationRequested(rank=2, to="d")))
 
 
@@ -246,11 +246,13 @@ def test_migration_is_rejected_in_setup_and_observe_mode() -> None:
 
 def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
-    lends = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
-    assert [lend.worker for lend in lends] == [2, 3]
+    serves = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    assert [serve.worker for serve in serves] == [2, 3]
     prepared = [
-        of(Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
-        for lend in lends
+        of(Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
+            0
+        ]
+        for serve in serves
     ]
     assert not of(Announce, ready(job, prepared[0])), "the ranks of one node switch together"
     [ahead] = of(Announce, ready(job, prepared[1]))
@@ -268,46 +270,48 @@ def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None
 
 def test_drain_with_one_spare_migrates_one_rank_and_the_other_waits() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx")
-    [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
-    [told] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    [serve] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [sent] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
-    [ahead] = of(Announce, ready(job, told))
+    [ahead] = of(Announce, ready(job, sent))
     assert len(ahead.generation.donors) == 1
     assert job.machine.state.moves.by_rank[3].waits == "a spare"
 
 
 def test_drain_waits_for_all_targets_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
-    [lend] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
-    [told] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1"))
+    [serve] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [sent] = of(
+        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
-    assert not of(Announce, ready(job, told))
+    assert not of(Announce, ready(job, sent))
 
 
 def test_migration_moves_all_ranks_to_one_node_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 2}, world_size=4, shards="xxxx", replace_unit="node")
-    lends = of(ServeMigration, job.tell(MigrationRequested(rank=2, reason="hot", by="me")))
-    assert [lend.worker for lend in lends] == [2, 3]
+    serves = of(ServeMigration, job.tell(MigrationRequested(rank=2, reason="hot", by="me")))
+    assert [serve.worker for serve in serves] == [2, 3]
     workers = job.machine.state.members.workers
-    assert {workers[lend.target].node for lend in lends} == {"d"}, "node c has room for only one"
+    assert {workers[serve.target].node for serve in serves} == {"d"}, "node c has room for only one"
     assert not of(ServeMigration, job.tell(MigrationRequested(rank=3, reason="hot", by="me"))), (
         "it is already migrating"
     )
-    told = [
-        of(Prepare, job.tell(MigrationSourceReady(worker=lend.worker, target=lend.target, address="x:1")))[0]
-        for lend in lends
+    sent = [
+        of(Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
+            0
+        ]
+        for serve in serves
     ]
-    assert not of(Announce, ready(job, told[1]))
-    assert of(Announce, ready(job, told[0]))[0].generation.donors == {2: 2, 3: 3}
+    assert not of(Announce, ready(job, sent[1]))
+    assert of(Announce, ready(job, sent[0]))[0].generation.donors == {2: 2, 3: 3}
 
 
 def test_migration_commands_are_resent_to_a_rejoining_agent() -> None:
     job = training(spares=1)
     prepare(job, 1)
     again = job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
-    assert [lend.target for lend in of(ServeMigration, again)] == [3]
+    assert [serve.target for serve in of(ServeMigration, again)] == [3]
 
 
 def restarted(job: Job, earlier: Sequence[Action] = ()) -> Job:
@@ -331,7 +335,7 @@ def test_migration_starts_over_after_a_controller_restart() -> None:
     job = training(spares=1)
     prepare(job, 1)
     later = restarted(job)
-    assert [(lend.worker, lend.target) for lend in of(ServeMigration, later.past)] == [(1, 3)]
+    assert [(serve.worker, serve.target) for serve in of(ServeMigration, later.past)] == [(1, 3)]
 
 
 def test_pending_switch_completes_after_a_controller_restart() -> None:
@@ -355,12 +359,12 @@ def test_drain_survives_a_controller_restart() -> None:
 
 def test_leaving_node_is_drained_until_it_has_left_or_rejoined() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=3, shards="xxx")
-    [lend] = of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
-    assert (lend.worker, lend.target) == (2, 3)
+    [serve] = of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
+    assert (serve.worker, serve.target) == (2, 3)
     assert not job.tell(LeaveAnnounced(node="b", reason="SIGTERM")), "a duplicate"
     assert restarted(job).machine.state.moves.leaving == {"b"}
-    [told] = of(Prepare, job.tell(MigrationSourceReady(worker=2, target=3, address="x:1")))
-    ready(job, told)
+    [sent] = of(Prepare, job.tell(MigrationSourceReady(worker=2, target=3, address="x:1")))
+    ready(job, sent)
     vote(job, 0)
     job.resume_all(9)
     job.die(2)

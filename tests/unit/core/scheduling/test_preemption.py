@@ -20,14 +20,14 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.scheduling.preemption import ASK_AGAIN_S, JOIN_LIMIT_S
+from keepstep.core.scheduling.preemption import JOIN_LIMIT_S, RETRY_S
 from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, training
 
 SPARE = {"keepstep": "spare"}
 
 
-def lacking(**config) -> Job:
+def job_without_capacity(**config) -> Job:
     """Return a two-node job that has lost one node and has no spare or free slot."""
     job = cluster({"a": 1, "b": 1}, world_size=2, shards="xx", borrows=True, **config)
     job.tell(AgentLost(node="b", reason="gone"))
@@ -40,11 +40,11 @@ def found(job: Job) -> list:
 
 
 def test_vacant_rank_preempts_one_machine_and_runs_there() -> None:
-    job = lacking()
+    job = job_without_capacity()
     assert of(FindPreemptible, job.past) == [FindPreemptible(number=1)]
     assert not of(FindPreemptible, job.let_time_pass(20.0)), "one at a time"
-    told = found(job)
-    assert of(PreemptMachine, told) == [
+    sent = found(job)
+    assert of(PreemptMachine, sent) == [
         PreemptMachine(number=1, machine="n5", lent_job="17", node="borrowed-1")
     ]
     [note] = [body for body in job.persisted("note") if body.get("stage") == "taking"]
@@ -61,7 +61,7 @@ def test_vacant_rank_preempts_one_machine_and_runs_there() -> None:
 
 
 def test_held_machines_are_listed_for_return() -> None:
-    job = lacking()
+    job = job_without_capacity()
     assert not job.machine.to_give_back()
     found(job)
     job.tell(MachinePreempted(number=1, agent_job="18"))
@@ -70,7 +70,7 @@ def test_held_machines_are_listed_for_return() -> None:
 
 
 def test_idle_machine_is_acquired_without_requeuing_a_job() -> None:
-    job = lacking()
+    job = job_without_capacity()
     [take] = of(PreemptMachine, job.tell(PreemptibleFound(number=1, machine="n5")))
     assert (take.machine, take.lent_job) == ("n5", "") and "acquiring the idle machine n5" in job.said()
     [back] = of(
@@ -82,18 +82,18 @@ def test_idle_machine_is_acquired_without_requeuing_a_job() -> None:
 
 
 def test_failed_search_is_retried_later() -> None:
-    job = lacking()
+    job = job_without_capacity()
     job.tell(PreemptibleFound(number=1, detail="no job is there"))
     assert "no machine can be preempted: no job is there" in job.said()
-    assert not of(FindPreemptible, job.let_time_pass(ASK_AGAIN_S - 1))
+    assert not of(FindPreemptible, job.let_time_pass(RETRY_S - 1))
     assert of(FindPreemptible, job.let_time_pass(2)) == [FindPreemptible(number=2)]
 
 
 def test_machine_is_returned_if_preemption_fails_or_its_agent_never_joins() -> None:
-    job = lacking()
+    job = job_without_capacity()
     found(job)
     assert of(ReturnMachine, job.tell(MachinePreempted(number=1, detail="Invalid job id")))
-    job = lacking()
+    job = job_without_capacity()
     found(job)
     job.tell(MachinePreempted(number=1, agent_job="18"))
     [back] = of(ReturnMachine, job.let_time_pass(JOIN_LIMIT_S + 1))
@@ -103,7 +103,7 @@ def test_machine_is_returned_if_preemption_fails_or_its_agent_never_joins() -> N
 
 
 def test_restarted_controller_returns_a_machine_whose_preemption_was_interrupted() -> None:
-    job = lacking()
+    job = job_without_capacity()
     found(job)
     entries = [action for action in job.past if isinstance(action, Persist)]
     later = Job(JobMachine.resume(job.machine.config, entries))

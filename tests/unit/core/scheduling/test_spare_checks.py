@@ -181,7 +181,7 @@ def test_observe_mode_still_tests_and_replenishes_spares() -> None:
 # ---- warm-up -------------------------------------------------------------------------------------
 
 
-def park_next(job: Job) -> tuple[int, bool]:
+def start_warm_spare(job: Job) -> tuple[int, bool]:
     """Start the next spare as warm. Return its number and whether it is told to warm up."""
     number = start_next(job)
     return number, bool(of(StandBy, job.tell(WorkerIdle(worker=number, readiness="warm"))))
@@ -190,16 +190,16 @@ def park_next(job: Job) -> tuple[int, bool]:
 def test_spares_stay_warm_after_three_failed_warm_ups() -> None:
     job = training(world_size=2, spares=1)
     job.die(2, status=77, phase="SETUP")
-    number, rehearses = park_next(job)
-    assert rehearses
+    number, warms_up = start_warm_spare(job)
+    assert warms_up
     job.tell(UsageRejected(worker=number, message="no such sampler"))
     job.die(number, status=2, phase="SETUP")
     assert "spares stay warm" not in job.said()
-    number, rehearses = park_next(job)
-    assert rehearses
+    number, warms_up = start_warm_spare(job)
+    assert warms_up
     job.die(number, status=-11, phase="STEP")
-    number, rehearses = park_next(job)
-    assert not rehearses, "the fourth waits in init()"
+    number, warms_up = start_warm_spare(job)
+    assert not warms_up, "the fourth waits in init()"
     assert not of(KillWorker, job.last) and not of(StartWorker, job.let_time_pass(60))
     assert job.said().count("spares stay warm") == 1
     job.die(1)
@@ -213,13 +213,13 @@ def test_hot_spare_resets_warm_up_failures_and_idle_deaths_do_not_count() -> Non
     number = 2
     for _ in range(2):
         job.die(number, status=77, phase="SETUP")
-        number, rehearses = park_next(job)
-        assert rehearses
+        number, warms_up = start_warm_spare(job)
+        assert warms_up
     job.tell(WorkerIdle(worker=number, readiness="hot"))
     for phase in ("PARKED", "SETUP", "SETUP", "PARKED"):
         job.die(number, phase=phase)
-        number, rehearses = park_next(job)
-        assert rehearses
+        number, warms_up = start_warm_spare(job)
+        assert warms_up
 
 
 def test_repeated_usage_errors_at_startup_stop_new_spares() -> None:
@@ -259,15 +259,15 @@ def test_spare_is_killed_after_two_slow_bandwidth_measurements() -> None:
 def test_spare_is_shown_as_ready_after_a_good_measurement() -> None:
     job = of_two_nodes()
 
-    def told() -> str:
+    def sent() -> str:
         [spare] = job.machine.snapshot()["spares"]
         return str(spare["readiness"])
 
-    assert told() == ""
+    assert sent() == ""
     job.tell(LinkMeasured(node="other", to="here", bytes_per_s=1_000_000))
-    assert told() == ""
+    assert sent() == ""
     job.tell(LinkMeasured(node="other", to="here", bytes_per_s=GIGA))
-    assert told() == "warm"
+    assert sent() == "warm"
 
 
 def test_recovery_does_not_wait_for_the_measurement() -> None:

@@ -13,14 +13,14 @@ COUNT = 4
 
 def test_slowest_members_match_a_full_scan() -> None:
     for seed in range(200):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         times, each, now_s = MemberTimes(), dict[int, dict[str, Any]](), 0.0
-        for _ in range(chance.randrange(12)):
-            now_s += chance.choice((0.0, 0.1))
-            workers = chance.sample(range(10), chance.randint(1, 5))
-            match chance.choice(("voted", "received", "resumed")):
+        for _ in range(rng.randrange(12)):
+            now_s += rng.choice((0.0, 0.1))
+            workers = rng.sample(range(10), rng.randint(1, 5))
+            match rng.choice(("voted", "received", "resumed")):
                 case "voted":
-                    took = {worker: chance.random() for worker in range(10)}
+                    took = {worker: rng.random() for worker in range(10)}
                     times.voted(workers, took, {}, now_s)
                     news = {n: {"connect_s": took[n], "vote_s": 0.0, "voted_s": now_s} for n in workers}
                 case "received":
@@ -29,8 +29,8 @@ def test_slowest_members_match_a_full_scan() -> None:
                 case _:
                     times.resumed({worker: worker + 100 for worker in workers}, now_s)
                     news = {worker: {"rank": worker + 100, "resumed_s": now_s} for worker in workers}
-            for worker, told in news.items():
-                each.setdefault(worker, {}).update(told)
+            for worker, report in news.items():
+                each.setdefault(worker, {}).update(report)
         slowest = sorted(
             each, key=lambda n: ("transfer_s" in each[n], each[n].get("resumed_s", -1.0)), reverse=True
         )
