@@ -75,8 +75,8 @@ class Sample:
         cpu_s: Cumulative over all threads, as is `io_bytes`.
         phase: The phase name from its shared-memory segment.
         others_wait: Other ranks are waiting for it.
-        kin_cpu_s: CPU time of its descendants, or None if not sampled (see `VitalsMachine.in_doubt`).
-        lie: A description of an impossible value that the worker reported, if any.
+        children_cpu_s: CPU time of its descendants, or None if not sampled (see `VitalsMachine.in_doubt`).
+        violation: A description of an impossible value that the worker reported, if any.
     """
 
     worker: int

@@ -30,7 +30,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     unassigned = (None,) * len(generation.ranks)
     old = unassigned if generation.fresh or before is None else before.ranks
     replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
-    state.ever.update(replacements.values())
+    state.all_members.update(replacements.values())
     for number in replacements.values():
         state.members.workers[number].stage = WorkerStage.RUNNING
     if generation.fresh:

@@ -73,7 +73,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
         raise ValueError(f"generation {generation.number} follows {len(state.generations) - 1} in the ledger")
     state.generations.append(generation)
     state.published_before = 0 if generation.fresh else int(body.get("published", 0))
-    state.ever.update(generation.members)
+    state.all_members.update(generation.members)
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
         state.replicas = ReplicaBook(state.config.world_size)

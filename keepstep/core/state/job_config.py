@@ -41,7 +41,7 @@ class JobConfig:
         probe_slack_s: Additional time allowed for the probe's result to arrive.
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
-        borrows: Machines can be preempted from a scheduler.
+        can_preempt: Machines can be preempted from a scheduler.
         policy: The health policy.
     """
 

@@ -144,7 +144,7 @@ class JobState:
     suspected: set[str] = field(default_factory=set)
     backup_nodes: dict[str, str] = field(default_factory=dict)  # node -> its backup node
     shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
-    ever: set[int] = field(default_factory=set)  # members of any generation so far
+    all_members: set[int] = field(default_factory=set)  # members of any generation so far
     _map: tuple[Generation | None, dict[int, int]] = (None, {})
     _gone: tuple[object, list[int]] = (None, [])
     _member_nodes: tuple[object, set[str]] = (None, set())
@@ -222,7 +222,7 @@ class JobState:
         avoided = self.suspected | self.moves.draining.keys()
         key = (self.members.version, len(self.generations), frozenset(avoided), self.fill.version)
         if self._spares[0] != key:
-            idle = self.members.spares(self.ever)
+            idle = self.members.spares(self.all_members)
             occupied = self.fill.by_slot
             self._spares = (
                 key,
@@ -233,7 +233,7 @@ class JobState:
     def backfill_blocked_spares(self) -> list[Worker]:
         """Return the idle workers that would be available if a backfill job were not using their slots."""
         occupied, avoided = self.fill.by_slot, self.suspected | self.moves.draining.keys()
-        idle = self.members.spares(self.ever) if occupied else []
+        idle = self.members.spares(self.all_members) if occupied else []
         return [s for s in idle if (s.node, s.slot) in occupied and s.node not in avoided]
 
     def reserves(self) -> list[Worker]:

@@ -9,10 +9,10 @@ Usage
   commit barrier, safe points) and from the listener thread (`Interrupted`, `PlanAnnounced`). Blocking actions
   such as `Connect`, `CastVote` and `ReceiveState` must run on the user's thread. `CutGroups` and `Leave` run
   immediately on the thread that received them.
-- A step is `StepStarted`, forward and backward, `GradientsCompleted` -> EnterGate, `GatePassed` -> Publish +
+- A step is `StepStarted`, forward and backward, `GradientsCompleted` -> `EnterGate`, `GatePassed` -> Publish +
   ApplyUpdate(roll=False), and `BlockEnded` once the scheduler, RNG and data cursor have advanced. The loop
   ends with the commit barrier of an empty step: `GradientsCompleted`, `GatePassed`, exit.
-- On a failure, `CollectiveFailed` -> Complain. The process groups are then poisoned and user code continues
+- On a failure, `CollectiveFailed` -> `Complain`. The process groups are then poisoned and user code continues
   with invalid results until its thread sends `SafePointReached`. While waiting (WAIT, LOAD) the caller
   repeats `CollectiveFailed` every few seconds, because a controller that crashed may have lost the report.
 - `Interrupted` aborts the groups immediately. `Connect` is returned once the user's thread is at a safe
