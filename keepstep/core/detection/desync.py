@@ -1,8 +1,8 @@
-"""The rank that stood outside the collective in which the others waited: found by counting alone.
+"""Find the rank that is missing from a collective by comparing collective counts.
 
-Every rank shows how many collectives it has entered in each of its groups, and which. A rank waits for
-the members of a group that have not entered its newest open collective; whoever is waited for and waits
-for nobody is the one. It does not know why that rank stayed away, and it decides nothing.
+Each rank reports which collectives it has entered in each group. A rank waits for the members that have not
+entered its open collective. A rank that is waited for but is not waiting itself is the culprit. This module
+does not determine why it is missing.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-GATE_PHASE = "GATE"
-_BEFORE_GATE = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DONE"})
+BARRIER_PHASE = "GATE"
+_BEFORE_BARRIER = frozenset({"SETUP", "STEP", "BETWEEN", "ASIDE", "BLOCK_END", "DONE"})
 # Operations whose tensors have the same size at every member; others (all-to-all, scatter) need not.
 _SAME_SIZE = frozenset({"allreduce", "broadcast", "all_gather_single", "_allgather_base", "reduce"})
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all"}
-_NAMED = 4  # ranks named in a sentence; more are counted
+_MAX_LISTED_RANKS = 4  # ranks listed in a message; the rest are counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallView:
-    """One collective that a rank entered. `open`: nobody has seen it end (or it failed)."""
+    """One collective that a rank entered. `open` means that it failed or was not seen to complete."""
 
     sequence: int
     operation: str
     bytes: int = 0
     open: bool = False
-    peer: int | None = None  # of a send or receive: the other rank, within the group
+    peer: int | None = None  # for a send or receive: the other side's rank within the group
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
-    """A rank's view of one group. `identity` is the same at every member; oldest call first."""
+    """A rank's view of one process group. `identity` is equal on all members, and `calls` is oldest first."""
 
     identity: str
     label: str
@@ -46,7 +46,7 @@ class GroupView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankView:
-    """What is known of one rank at the moment of failure. `at`: where its main thread was."""
+    """One rank's state at the time of a failure. `at` is the code location of its main thread."""
 
     rank: int
     worker: int
@@ -62,7 +62,10 @@ class RankView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """`kind`: "failure", "outsider", "mismatch", "deadlock" or "nobody"; `ranks`: the guilty; `text`: one sentence."""
+    """A diagnosis: one sentence (`text`) and the `ranks` at fault.
+
+    `kind` is "failure", "outsider" (a rank is missing from a collective), "mismatch", "deadlock" or "nobody".
+    """
 
     kind: str
     text: str
@@ -74,7 +77,7 @@ class Finding:
     at: Mapping[int, str] = field(default_factory=dict)
 
     def body(self) -> dict[str, Any]:
-        """As the ledger keeps it."""
+        """Return the JSON form for the ledger."""
         return {
             "kind": self.kind,
             "text": self.text,
@@ -99,24 +102,24 @@ class _Wait:
 
 
 def find_outsider(views: Iterable[RankView]) -> Finding:
-    """Who stood outside. `views`: one of each rank that can be asked, all of one generation."""
+    """Find the ranks that block the others. `views` has one entry per reachable rank, from one generation."""
     ranks = {view.rank: view for view in views}
     if len(ranks) < 2:
-        return Finding(kind="nobody", text="too few ranks showed their collectives to compare them")
+        return Finding(kind="nobody", text="too few ranks reported their collectives for a comparison")
     if (mismatch := _mismatch(ranks)) is not None:
         return mismatch
     waits = _waits(ranks)
     waited_for = {rank for missing in {wait.missing for wait in waits} for rank in missing}
     waiting = {wait.rank for wait in waits}
-    guilty = waited_for - waiting
-    if guilty:
-        return _outsider(ranks, waits, guilty)
+    culprits = waited_for - waiting
+    if culprits:
+        return _missing_rank_finding(ranks, waits, culprits)
     if waits:
         return _deadlock(ranks, waits)
-    return _nobody(ranks)
+    return _no_finding(ranks)
 
 
-# ---- who waits for whom -------------------------------------------------------------------------
+# ---- the wait graph ------------------------------------------------------------------------------
 
 
 def wait_graph(views: Iterable[RankView]) -> dict[int, frozenset[int]]:
@@ -131,18 +134,18 @@ def wait_graph(views: Iterable[RankView]) -> dict[int, frozenset[int]]:
 
 def _waits(ranks: Mapping[int, RankView]) -> list[_Wait]:
     members = _members(ranks)
-    absent = _Absent(ranks, members)
-    found = [wait for view in ranks.values() if (wait := _gate_wait(view, absent)) is not None]
+    absent = _MissingRanks(ranks, members)
+    found = [wait for view in ranks.values() if (wait := _barrier_wait(view, absent)) is not None]
     for view in ranks.values():
         for group in view.groups:
             if (wait := _collective_wait(view, group, absent)) is not None:
                 found.append(wait)
-            found += _paired_waits(view, group, members[group.identity])
+            found += _p2p_waits(view, group, members[group.identity])
     return found
 
 
-class _Absent:
-    """Who is missing in one collective or gate: asked once by each rank that waits, worked out once."""
+class _MissingRanks:
+    """The ranks missing from each collective or commit barrier. Cached, because every waiting rank asks."""
 
     def __init__(
         self, ranks: Mapping[int, RankView], members: Mapping[str, Mapping[int, tuple[int, GroupView]]]
@@ -158,19 +161,19 @@ class _Absent:
             self._known[key] = tuple(rank for rank, other in entries if other.entered < sequence)
         return self._known[key]
 
-    def in_gate(self, step: int) -> tuple[int, ...]:
+    def in_barrier(self, step: int) -> tuple[int, ...]:
         key = ("", step)
         if key not in self._known:
             self._known[key] = tuple(
                 other.rank
                 for other in self._ranks.values()
-                if other.step < step or (other.step == step and other.phase in _BEFORE_GATE)
+                if other.step < step or (other.step == step and other.phase in _BEFORE_BARRIER)
             )
         return self._known[key]
 
 
 def _members(ranks: Mapping[int, RankView]) -> dict[str, dict[int, tuple[int, GroupView]]]:
-    """Group -> rank in the group -> (rank, its view)."""
+    """Return group -> rank within the group -> (global rank, its view)."""
     found: dict[str, dict[int, tuple[int, GroupView]]] = {}
     for view in ranks.values():
         for group in view.groups:
@@ -178,16 +181,16 @@ def _members(ranks: Mapping[int, RankView]) -> dict[str, dict[int, tuple[int, Gr
     return found
 
 
-def _gate_wait(view: RankView, absent: _Absent) -> _Wait | None:
-    """The gate is a collective of all ranks, told by phase and step alone."""
-    if view.phase != GATE_PHASE:
+def _barrier_wait(view: RankView, absent: _MissingRanks) -> _Wait | None:
+    """Return a rank's wait in the commit barrier, which is inferred from phases and steps."""
+    if view.phase != BARRIER_PHASE:
         return None
-    missing = absent.in_gate(view.step)
+    missing = absent.in_barrier(view.step)
     return _Wait(view.rank, "", "gate", view.step, missing) if missing else None
 
 
-def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait | None:
-    """The first open collective that not every member has entered."""
+def _collective_wait(view: RankView, group: GroupView, absent: _MissingRanks) -> _Wait | None:
+    """Return the first open collective that some member has not entered."""
     for call in group.calls:
         if call.open and call.peer is None:
             missing = absent.in_collective(group.identity, call.sequence)
@@ -196,10 +199,8 @@ def _collective_wait(view: RankView, group: GroupView, absent: _Absent) -> _Wait
     return None
 
 
-def _paired_waits(
-    view: RankView, group: GroupView, members: Mapping[int, tuple[int, GroupView]]
-) -> list[_Wait]:
-    """Open sends and receives whose other side has fewer of the answering kind."""
+def _p2p_waits(view: RankView, group: GroupView, members: Mapping[int, tuple[int, GroupView]]) -> list[_Wait]:
+    """Return the open sends and receives that the peer has not matched."""
     found = []
     for kind, answer in (("recv", "send"), ("send", "recv")):
         open_calls = [call for call in group.calls if call.operation == kind and call.open]
@@ -214,23 +215,28 @@ def _paired_waits(
     return found
 
 
-# ---- what to say --------------------------------------------------------------------------------
+# ---- findings ------------------------------------------------------------------------------------
 
 
-def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set[int]) -> Finding:
-    """Name those that the most waits lead to, in the collective in which the most stood."""
-    direct = [wait for wait in waits if guilty.intersection(wait.missing)]
+def _missing_rank_finding(
+    ranks: Mapping[int, RankView], waits: Sequence[_Wait], culprits: set[int]
+) -> Finding:
+    """Report the ranks missing from the collective in which the most ranks are waiting."""
+    direct = [wait for wait in waits if culprits.intersection(wait.missing)]
     places = Counter((wait.label, wait.operation, wait.sequence) for wait in direct)
     (label, operation, sequence), _ = max(places.items(), key=lambda entry: (entry[1], -entry[0][2]))
     here = [
         wait for wait in direct if (wait.label, wait.operation, wait.sequence) == (label, operation, sequence)
     ]
-    named = tuple(sorted(guilty.intersection(*{wait.missing for wait in here}) or guilty))
+    named = tuple(sorted(culprits.intersection(*{wait.missing for wait in here}) or culprits))
     waiting = tuple(sorted({wait.rank for wait in here}))
     indirect = sorted({wait.rank for wait in waits} - set(waiting))
-    text = f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which {_count(waiting)} waited"
+    text = (
+        f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which "
+        f"{_count(waiting)} waited"
+    )
     if indirect:
-        text += f" ({_count(indirect)} more waited for those)"
+        text += f" ({_count(indirect)} waited indirectly)"
     at = {rank: ranks[rank].at for rank in named if ranks[rank].at}
     return Finding(
         kind="outsider",
@@ -245,21 +251,21 @@ def _outsider(ranks: Mapping[int, RankView], waits: Sequence[_Wait], guilty: set
 
 
 def _where(ranks: Mapping[int, RankView], named: Sequence[int]) -> str:
-    told = []
-    for rank in named[:_NAMED]:
+    parts = []
+    for rank in named[:_MAX_LISTED_RANKS]:
         view = ranks[rank]
         whose = "its" if len(named) == 1 else f"rank {rank}'s"
         if view.died:
-            told.append(f"{whose} process had died")
+            parts.append(f"{whose} process had died")
         elif view.state == "T":
-            told.append(f"{whose} process was stopped")
+            parts.append(f"{whose} process was stopped")
         if view.at:
-            told.append(f"{whose} main thread was in {view.at}")
-    return "".join(f"; {part}" for part in told)
+            parts.append(f"{whose} main thread was in {view.at}")
+    return "".join(f"; {part}" for part in parts)
 
 
 def _mismatch(ranks: Mapping[int, RankView]) -> Finding | None:
-    """The lowest number of a group at which the members called different things."""
+    """Find the first collective of a group in which its members made different calls."""
     for members in _members(ranks).values():
         by_sequence: dict[int, dict[int, CallView]] = {}
         for rank, group in members.values():
@@ -282,22 +288,23 @@ def _differing(
     if len(kinds) < 2:
         return None
     usual = max(kinds, key=lambda kind: (kinds[kind], kind))
-    odd = tuple(sorted(rank for rank, call in calls.items() if _kind(call) != usual))
-    others = tuple(sorted(set(calls) - set(odd)))
-    theirs = calls[odd[0]]
+    outliers = tuple(sorted(rank for rank, call in calls.items() if _kind(call) != usual))
+    others = tuple(sorted(set(calls) - set(outliers)))
+    odd_call = calls[outliers[0]]
     text = (
-        f"the ranks do not call the same: as number {sequence} of group {label} {name_ranks(odd)} called "
-        f"{_describe(_kind(theirs))}, {name_ranks(others)} {_describe(usual)}: a mistake of the script"
+        f"mismatched collectives: in call {sequence} of group {label}, {name_ranks(outliers)} called "
+        f"{_describe(_kind(odd_call))} but {name_ranks(others)} called {_describe(usual)}, which is a "
+        "bug in the script"
     )
     return Finding(
         kind="mismatch",
-        text=text + _where(ranks, odd),
-        ranks=odd,
+        text=text + _where(ranks, outliers),
+        ranks=outliers,
         waiting=others,
         group=label,
-        operation=theirs.operation,
+        operation=odd_call.operation,
         sequence=sequence,
-        at={rank: ranks[rank].at for rank in odd if ranks[rank].at},
+        at={rank: ranks[rank].at for rank in outliers if ranks[rank].at},
     )
 
 
@@ -312,33 +319,33 @@ def _describe(kind: tuple[str, int]) -> str:
 
 
 def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
-    told = [
+    parts = [
         f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
         for wait in sorted(waits, key=lambda wait: wait.rank)
     ]
     involved = tuple(sorted({wait.rank for wait in waits}))
-    more = f" (and {len(told) - _NAMED} more)" if len(told) > _NAMED else ""
+    more = f" (and {len(parts) - _MAX_LISTED_RANKS} more)" if len(parts) > _MAX_LISTED_RANKS else ""
     return Finding(
         kind="deadlock",
-        text=f"the ranks wait for each other: {'; '.join(told[:_NAMED])}{more}",
+        text=f"the ranks are deadlocked: {'; '.join(parts[:_MAX_LISTED_RANKS])}{more}",
         ranks=involved,
         waiting=involved,
-        at={rank: ranks[rank].at for rank in involved[:_NAMED] if ranks[rank].at},
+        at={rank: ranks[rank].at for rank in involved[:_MAX_LISTED_RANKS] if ranks[rank].at},
     )
 
 
-def _nobody(ranks: Mapping[int, RankView]) -> Finding:
-    in_gate = [view for view in ranks.values() if view.phase == GATE_PHASE]
-    if len(in_gate) == len(ranks):
+def _no_finding(ranks: Mapping[int, RankView]) -> Finding:
+    in_barrier = [view for view in ranks.values() if view.phase == BARRIER_PHASE]
+    if len(in_barrier) == len(ranks):
         return Finding(
-            kind="nobody", text=f"nobody stood outside: every rank was in the gate of step {in_gate[0].step}"
+            kind="nobody", text=f"all ranks reached the commit barrier at step {in_barrier[0].step}"
         )
-    return Finding(kind="nobody", text="nobody stood outside a collective in which others waited")
+    return Finding(kind="nobody", text="no rank was missing from a collective in which others waited")
 
 
 def _name(label: str, operation: str, sequence: int) -> str:
     if operation == "gate":
-        return f"the gate of step {sequence}"
+        return f"the commit barrier of step {sequence}"
     name = _NAMES.get(operation, operation)
     if operation in ("send", "recv"):
         return f"{'receive' if operation == 'recv' else 'send'} in group {label}"
@@ -349,9 +356,9 @@ def name_ranks(numbers: Sequence[int]) -> str:
     """Format ranks for a message, abbreviating a long list."""
     if len(numbers) == 1:
         return f"rank {numbers[0]}"
-    if len(numbers) <= _NAMED:
+    if len(numbers) <= _MAX_LISTED_RANKS:
         return f"ranks {', '.join(map(str, numbers))}"
-    return f"{len(numbers)} ranks ({', '.join(map(str, numbers[:_NAMED]))}, ...)"
+    return f"{len(numbers)} ranks ({', '.join(map(str, numbers[:_MAX_LISTED_RANKS]))}, ...)"
 
 
 def _count(numbers: Sequence[int]) -> str:

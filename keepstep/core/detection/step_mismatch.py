@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from keepstep.core.detection.desync import GATE_PHASE, RankView, name_ranks, wait_graph
+from keepstep.core.detection.desync import BARRIER_PHASE, RankView, name_ranks, wait_graph
 from keepstep.core.state.membership import Worker
 
 ADVICE = (
@@ -59,7 +59,7 @@ def diagnose_truncation(workers: Sequence[Worker], final_step: int) -> str | Non
 
 
 def _unanswered_peers(view: RankView, left: Mapping[int, RankView]) -> set[int]:
-    """Ranks in the final commit barrier with which `view` has a pending send or receive."""
+    """Return the ranks in the final commit barrier with which `view` has a pending send or receive."""
     pending = {
         (group.identity, call.peer)
         for group in view.groups
@@ -71,7 +71,7 @@ def _unanswered_peers(view: RankView, left: Mapping[int, RankView]) -> set[int]:
     return {
         other.rank
         for other in left.values()
-        if other.phase == GATE_PHASE
+        if other.phase == BARRIER_PHASE
         and any((group.identity, group.group_rank) in pending for group in other.groups)
     }
 

@@ -1,8 +1,7 @@
-"""Which bytes of a job's state lie where: from what each rank said of its own, once, to a table.
+"""The replica table: which ranks hold which parts of the job's state.
 
-Ranks that must hold the same bytes are told by structure (`StatePart.identity`, the shard), and what they
-really hold is compared by the digests that they took after the same step. It knows nothing of processes
-that live or die: who holds what at this moment is asked as an argument.
+Replicas are identified by structure (`StatePart.identity` and the shard) and verified by comparing digests
+taken after the same step. The caller supplies the live workers.
 """
 
 from __future__ import annotations
@@ -16,11 +15,12 @@ from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.types import StatePart
 
 PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
-PER_RANK = "per rank"  # the part that is one rank's own by nature: its records keep it
-VERIFIED, DIFFERS, UNCHECKED, ALONE = "verified", "differs", "not checked", "no twin"
-NAMED_HOLDINGS = 64  # so many different holdings keep the names of their tensors
-MOST_NAMES = 32
-MOST_ROWS = 1024
+PER_RANK = "per rank"  # state that differs by design and is saved in state records
+# Check results, which are stored in ledgers. A "twin" is a replica.
+VERIFIED, DIFFERS, UNCHECKED, NO_REPLICA = "verified", "differs", "not checked", "no twin"
+MAX_NAMED_HOLDINGS = 64  # tensor names are kept for this many distinct holdings
+MAX_NAMES = 32
+MAX_ROWS = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Holder:
 
 @dataclass(slots=True)
 class Holding:
-    """What the ranks of one kind hold, all of it alike: one object for all of them."""
+    """The state layout shared by a set of ranks."""
 
     shard: str
     place: str
@@ -43,7 +43,7 @@ class Holding:
 
 
 class ReplicaBook:
-    """What every rank said of its state. Complete when all have spoken."""
+    """Each rank's description of its state. It is complete when all ranks have reported."""
 
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
@@ -54,24 +54,24 @@ class ReplicaBook:
         self._digest_step = -1
         self._checks: dict[
             tuple[str, str], tuple[str, tuple[int, ...]]
-        ] = {}  # part, identity -> word, odd ones
+        ] = {}  # (part, identity) -> (check result, differing ranks)
 
     @property
     def complete(self) -> bool:
         return len(self._of_rank) == self.world_size
 
     def shards(self) -> dict[int, str]:
-        """Rank -> identity of the bytes that it holds, of those that have spoken."""
+        """Map each rank that has reported to its shard."""
         return {rank: holding.shard for rank, holding in self._of_rank.items() if holding.shard}
 
     def largest_bytes(self) -> int:
-        """The most that a rank holds, its record left out; 0 before anybody has spoken."""
+        """Return the largest state size of any rank, excluding per-rank state, or 0 if none has reported."""
         return max((sum(p.bytes for p in _shared(h)) for h in self._holdings.values() if h.ranks), default=0)
 
-    # ---- what ranks say ---------------------------------------------------------------------------
+    # ---- reports from ranks ----------------------------------------------------------------------
 
     def describe(self, event: StateDescribed) -> bool:
-        """Take in what a rank holds. True when this made the book complete."""
+        """Record a rank's description. Return True if it completed the table."""
         if not 0 <= event.rank < self.world_size:
             return False
         before = self.complete
@@ -105,14 +105,14 @@ class ReplicaBook:
             older.ranks.discard(rank)
         holding = self._holdings.get(key)
         if holding is None:
-            if len(self._holdings) >= NAMED_HOLDINGS:
+            if len(self._holdings) >= MAX_NAMED_HOLDINGS:
                 parts = tuple(_without_names(part) for part in parts)
             holding = self._holdings[key] = Holding(shard, place, parts)
         holding.ranks.add(rank)
         self._of_rank[rank] = holding
 
     def _compare(self) -> None:
-        """Twins by structure must have equal digests: part by part, over all ranks that hold it."""
+        """Compare the digests of each part across all ranks that hold it."""
         found: dict[tuple[str, str], dict[str, list[int]]] = {}
         for rank, holding in self._of_rank.items():
             digests = self._digests.get(rank, {})
@@ -120,44 +120,44 @@ class ReplicaBook:
                 seen = found.setdefault((part.part, part.identity), {})
                 seen.setdefault(digests.get(part.part, ""), []).append(rank)
         for key, by_digest in found.items():
-            self._checks[key] = _judged(by_digest)
+            self._checks[key] = _check_digests(by_digest)
         self._digests = {}
 
-    # ---- for the ledger ---------------------------------------------------------------------------
+    # ---- serialization ---------------------------------------------------------------------------
 
     def body(self) -> dict[str, Any]:
-        """All of it as JSON takes it; `load` reads it."""
+        """Return the JSON form that `load` reads."""
         holdings = []
         for holding in self._holdings.values():
             if holding.ranks:
                 parts = []
                 for part in holding.parts:
-                    word, odd = self._checks.get((part.part, part.identity), (UNCHECKED, ()))
-                    parts.append({**_part_body(part), "check": word, "differing": list(odd)})
+                    word, outliers = self._checks.get((part.part, part.identity), (UNCHECKED, ()))
+                    parts.append({**_part_body(part), "check": word, "differing": list(outliers)})
                 row = {"shard": holding.shard, "place": holding.place, "ranks": sorted(holding.ranks)}
                 holdings.append({**row, "parts": parts})
         return {"step": self.step, "world_size": self.world_size, "holdings": holdings}
 
     @classmethod
     def load(cls, body: Mapping[str, Any]) -> ReplicaBook:
-        """The book that `body` was taken of. Raises KeyError, TypeError or ValueError for another body."""
-        book = cls(int(body["world_size"]))
-        book.step = int(body["step"])
+        """Invert `body`. Raises KeyError, TypeError or ValueError for malformed input."""
+        replica_table = cls(int(body["world_size"]))
+        replica_table.step = int(body["step"])
         for row in body["holdings"]:
             parts = []
             for one in row["parts"]:
                 fields = {name: one[name] for name in _PART_FIELDS}
                 parts.append(StatePart(**fields))
                 checked = (str(one["check"]), tuple(int(rank) for rank in one["differing"]))
-                book._checks[(parts[-1].part, parts[-1].identity)] = checked
+                replica_table._checks[(parts[-1].part, parts[-1].identity)] = checked
             for rank in row["ranks"]:
-                book._put(int(rank), str(row["shard"]), str(row["place"]), parts)
-        return book
+                replica_table._put(int(rank), str(row["shard"]), str(row["place"]), parts)
+        return replica_table
 
     # ---- the table --------------------------------------------------------------------------------
 
     def table(self, holders: Mapping[int, Holder]) -> dict[str, Any]:
-        """Who holds what now. `holders`: by rank, those that live and have their state."""
+        """Return the current table. `holders` maps ranks to the live workers that have their state."""
         by_shard: dict[str, list[Holding]] = {}
         for holding in self._holdings.values():
             if holding.ranks:
@@ -175,14 +175,14 @@ class ReplicaBook:
             "nodes": len({holder.node for holder in holders.values()}),
             "racks": len({holder.rack for holder in holders.values() if holder.rack}),
             "parts": parts,
-            "shards": shards[:MOST_ROWS],
-            "shards_left_out": max(0, len(shards) - MOST_ROWS),
+            "shards": shards[:MAX_ROWS],
+            "shards_left_out": max(0, len(shards) - MAX_ROWS),
             "shard_count": len(shards),
             "least_copies": min((row["copies"] for row in shards), default=0),
             "least_nodes": min((len(row["nodes"]) for row in shards), default=0),
             "without_twin": sorted(rank for row in shards if row["copies"] < 2 for rank in row["ranks"]),
-            "alone": alone[:MOST_NAMES],
-            "alone_left_out": max(0, len(alone) - MOST_NAMES),
+            "alone": alone[:MAX_NAMES],
+            "alone_left_out": max(0, len(alone) - MAX_NAMES),
             "records": self._records(),
         }
 
@@ -203,11 +203,11 @@ class ReplicaBook:
             "workers": [holder.worker for holder in live],
             "nodes": sorted({holder.node for holder in live}),
             "racks": sorted({holder.rack for holder in live if holder.rack}),
-            "check": self._word(((part.part, part.identity) for part in parts.values()), len(ranks)),
+            "check": self._check_result(((part.part, part.identity) for part in parts.values()), len(ranks)),
         }
 
     def _part_rows(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
-        """One row for each part: over all its identities, those bytes once each, and the fewest copies."""
+        """Return one row per part, counting the bytes of each identity once."""
         found: dict[str, dict[str, tuple[StatePart, set[int]]]] = {}
         for holding in self._holdings.values():
             for part in holding.parts if holding.ranks else ():
@@ -234,16 +234,16 @@ class ReplicaBook:
             "least_copies": min(copies),
             "most_copies": max(copies),
             "least_nodes": 1 if own else min(len({holder.node for holder in piece}) for piece in live),
-            "check": ALONE
+            "check": NO_REPLICA
             if own
-            else self._word(
+            else self._check_result(
                 ((name, identity) for identity in pieces), max(len(ranks) for _, ranks in pieces.values())
             ),
-            "differing_ranks": sorted(differing)[:MOST_NAMES],
+            "differing_ranks": sorted(differing)[:MAX_NAMES],
         }
 
     def _alone(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
-        """Tensors without a live twin, by name, the largest first; one row for a name that every rank has."""
+        """Return the tensors without a live replica, largest first, with one row per name."""
         copies: Counter[tuple[str, str]] = Counter()
         for rank, holding in self._of_rank.items():
             copies.update((part.part, part.identity) for part in holding.parts if rank in holders)
@@ -263,35 +263,37 @@ class ReplicaBook:
         return sorted(found.values(), key=lambda row: (row["kept"] == "records", -row["bytes"], row["name"]))
 
     def _records(self) -> dict[str, int]:
-        """What one rank's records hold, at most: how many things and bytes."""
+        """Return the tensor count and size of the largest per-rank state."""
         own = [part for h in self._holdings.values() if h.ranks for part in h.parts if part.part == PER_RANK]
         largest = max(own, key=lambda part: part.bytes, default=None)
         return {"tensors": largest.tensors if largest else 0, "bytes": largest.bytes if largest else 0}
 
-    def _word(self, keys: Iterable[tuple[str, str]], holders: int) -> str:
+    def _check_result(self, keys: Iterable[tuple[str, str]], holders: int) -> str:
         if holders < 2:
-            return ALONE
+            return NO_REPLICA
         words = {self._checks.get(key, (UNCHECKED, ()))[0] for key in keys}
         for word in (DIFFERS, UNCHECKED, VERIFIED):
             if word in words:
                 return word
-        return ALONE
+        return NO_REPLICA
 
 
-def _judged(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
-    """What the digests of one piece's holders say, and the ranks that differ from most."""
+def _check_digests(by_digest: Mapping[str, list[int]]) -> tuple[str, tuple[int, ...]]:
+    """Return the check result for one part's digests, and the ranks that differ from the largest group."""
     holders = sum(len(ranks) for ranks in by_digest.values())
-    told = {digest: ranks for digest, ranks in by_digest.items() if digest}
+    digests_seen = {digest: ranks for digest, ranks in by_digest.items() if digest}
     if holders < 2:
-        return ALONE, ()
-    if len(told) > 1:
-        most = max(told.values(), key=lambda ranks: (len(ranks), -min(ranks)))
-        return DIFFERS, tuple(sorted(r for ranks in told.values() if ranks is not most for r in ranks)[:8])
+        return NO_REPLICA, ()
+    if len(digests_seen) > 1:
+        most = max(digests_seen.values(), key=lambda ranks: (len(ranks), -min(ranks)))
+        return DIFFERS, tuple(
+            sorted(r for ranks in digests_seen.values() if ranks is not most for r in ranks)[:8]
+        )
     return (VERIFIED if not by_digest.get("") else UNCHECKED), ()
 
 
 def _shared(holding: Holding) -> list[StatePart]:
-    """The parts that other ranks may hold too."""
+    """Return the parts that can be replicated."""
     return [part for part in holding.parts if part.part != PER_RANK]
 
 
