@@ -1,1 +1,1 @@
-"""The shell of one node: starts and watches worker processes, keeps what must outlive them."""
+"""The per-node agent, which starts and monitors workers and holds the state that must outlive them."""

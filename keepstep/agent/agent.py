@@ -1,9 +1,9 @@
-"""The agent of one node: an asyncio shell between the controller, this node's workers and the kernel.
+"""The asyncio driver that connects the controller to one node's worker processes.
 
-It decides nothing about the job: the controller's actions are carried out in order, what happens comes
-back as events. `Agent(AgentConfig(...)).run()` returns when the controller said stop, or when it has been
-gone for too long. When an agent in a process of its own is killed, its workers train on, and the next one
-for the same run takes them over.
+The agent makes no decisions about the job. It executes the controller's actions in order and reports events
+back. `Agent(AgentConfig(...)).run()` returns when the controller stops the job or stays unreachable for too
+long. If a standalone agent is killed, its workers keep training and the next agent of the same run adopts
+them.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from keepstep.wire.messages import (
     Stop,
 )
 
-CANNOT_RUN_STATUS = 127  # as a shell says it
+CANNOT_RUN_STATUS = 127  # same status as a shell
 SOCKET_NAME = "agent.sock"
 FLUSH_TIMEOUT_S = 2.0
 NOTES_TIMEOUT_S = 2.0
@@ -64,7 +64,7 @@ def _signal_named(name: str) -> signal.Signals:
 
 
 class Agent:
-    """One node's agent. `run` it once, in the main thread's loop."""
+    """The agent of one node. Call `run` once, in the main thread's event loop."""
 
     def __init__(self, config: AgentConfig) -> None:
         self._config = config
@@ -74,9 +74,9 @@ class Agent:
         self._tasks = Tasks()
         self._stopping: asyncio.Task[None] | None = None
         self._detached = False
-        self._leaving: str | None = None  # why, until the controller has been told
+        self._leaving: str | None = None  # the reason for leaving, until it is sent to the controller
         self._said = Said()
-        self.ended: Stop | None = None  # how the controller said that the job has ended
+        self.ended: Stop | None = None  # the controller's message that ended the job
 
         run_dir = config.run_dir.absolute()
         self._announcements = Announcements()
@@ -134,7 +134,7 @@ class Agent:
 
     @property
     def joined(self) -> bool:
-        """Whether it has a job: a controller has welcomed it, or it goes on for the agent before it."""
+        """Whether the agent has a job, either from the controller or from the previous agent."""
         return self._spec is not None
 
     @property
@@ -145,13 +145,15 @@ class Agent:
 
     @property
     def peer(self) -> str:
-        """Where other nodes reach it; empty until it listens."""
+        """The address for other nodes. Empty until the agent is listening."""
         return self._peers.address
 
     async def run(self) -> None:
-        """Serve until told to stop; leaves no process, socket or shared-memory file (but see `detach`).
+        """Serve until stopped, then remove all workers, sockets and shared-memory files (unless detached).
 
-        Raises ProtectionError (refused, or the controller stayed away) and UsageError.
+        Raises:
+            ProtectionError: If the controller rejects the agent or stays unreachable.
+            UsageError: If the configuration cannot be used on this node.
         """
         try:
             self._take_over()
@@ -161,7 +163,7 @@ class Agent:
             self._socket = WorkerSocket(path, self._config.token, self._desk, self._store)
             await self._socket.open()
             await self._peers.open(self._controller.send)
-            self._succession.remember(at_once=True)  # where the peers find it
+            self._succession.remember(at_once=True)  # save the peer address
             self._detached = False
             for work in (
                 self._converse(),
@@ -179,16 +181,16 @@ class Agent:
         self._tasks.raise_failure()
 
     def detach(self) -> None:
-        """Leave, and the workers to the agent that comes next (an upgrade); they wait for it while they train."""
-        assert not self._config.embedded, "workers of an embedded agent end with its process"
+        """Exit and leave the workers training for the next agent to adopt, as in an upgrade."""
+        assert not self._config.embedded, "an embedded agent cannot detach: its workers exit with its process"
         self._detached = True
         self._tasks.end()
 
-    # ---- the agent before this one --------------------------------------------------------------------
+    # ---- adoption after an agent restart ----
 
     def _take_over(self) -> None:
-        """Adopt what a dead agent of this node and run has left, if there was one. Raises UsageError."""
-        self._detached = True  # should it fail, the workers wait for the next attempt
+        """Adopt the workers of this node's previous agent, if any. Raises UsageError."""
+        self._detached = True  # if adoption fails, keep the workers for the next attempt
         found = self._succession.take_over()
         self._detached = found is not None
         if found is None:
@@ -201,7 +203,9 @@ class Agent:
             self._shown.adopt(worker)
 
     def _begin(self, spec: JobSpec) -> None:
-        """The job is known, and there is a place for its pages. Raises OSError, ValueError."""
+        """Configure all components for the job. The segment directory must exist. Raises OSError or
+        ValueError.
+        """
         config, pages, sockets = self._config, self._folders.pages, self._folders.sockets
         assert pages is not None and sockets is not None
         self._succession.begin(spec, pages, sockets / SOCKET_NAME)
@@ -217,7 +221,7 @@ class Agent:
         if config.embedded:
             self._folders.guard()
 
-    # ---- the controller's side ------------------------------------------------------------------------
+    # ---- controller messages ----
 
     async def _converse(self) -> None:
         try:
@@ -226,7 +230,7 @@ class Agent:
             living = [str(worker.number) for worker in self._workers.living()]
             if not living:
                 raise
-            self._detached = True  # an agent that this controller understands can take them over
+            self._detached = True  # an agent with a matching protocol version can adopt them
             raise ProtectionError(f"{error}; workers {', '.join(living)} are left running") from None
 
     def _hello(self) -> AgentHello:
@@ -249,22 +253,24 @@ class Agent:
             self._settle(welcome.spec)
             return
         if welcome.job != self._spec.job:
-            raise WireError(f"this agent serves job {self._spec.job}, the controller speaks of {welcome.job}")
+            raise WireError(
+                f"this agent belongs to job {self._spec.job}, but the controller runs job {welcome.job}"
+            )
         self._fills.tell_again()
         self.draining.tell_again(self._config.node)
         for event in self._said.again(self._announcements.generation):
             self._controller.send(event)
 
     def _settle(self, spec: JobSpec) -> None:
-        """The first word of the controller: for which job workers are to be started here."""
+        """Join the job described in the controller's first message."""
         config = self._config
         spec = config.settle(spec)
         try:
             self._folders.make_pages(spec.job, config.node)
             self._begin(spec)
-            self._say(f"{config.node} takes part in job {spec.job} of {spec.world_size} ranks", "info")
+            self._say(f"{config.node} joined job {spec.job} with {spec.world_size} ranks", "info")
         except (OSError, ValueError) as error:
-            self._tasks.end(UsageError(f"no place for the workers' shared memory: {error}"))
+            self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
     def _carry_out(self, action: Any) -> None:
         match action:
@@ -311,7 +317,7 @@ class Agent:
                 self._deputy.resign(over=True)
                 self._stop(action.hard)
             case _:
-                raise WireError(f"{type(action).__name__} is nothing that an agent can do")
+                raise WireError(f"{type(action).__name__} is not a valid action for an agent")
 
     def _keep_pace(self, progress_s: float) -> None:
         self._vitals.keep_pace(progress_s)
@@ -357,7 +363,7 @@ class Agent:
         self._succession.remember()
 
     def _report(self, event: Event) -> None:
-        """What a worker said: on to the controller, and again should that have been lost."""
+        """Forward a worker's event to the controller, and keep it for resending after a reconnect."""
         self._said.note(event)
         self._controller.send(event)
 
@@ -368,7 +374,7 @@ class Agent:
     def _suspect(self, worker: Worker, suspicion: Suspicion) -> None:
         self._tasks.spawn(self._suspects.report(worker, suspicion))
 
-    # ---- a worker's end -------------------------------------------------------------------------------
+    # ---- worker exit ----
 
     def _worker_exited(self, worker: Worker, event: WorkerExited) -> None:
         self._controller.send(event)
@@ -382,21 +388,22 @@ class Agent:
         self._say(f"worker {worker.number} {say_status(event.status, event.oom_killed)}", "info")
         self._said.ended(worker.number)
         self._succession.remember()
-        # First the news, then the last lines; the end of the job cannot overtake them: it comes back through
-        # this loop.
+        # Report the exit first, then print the last lines. The job's Stop message cannot overtake them,
+        # because it is handled by this same event loop.
         self._shown.ended(worker.number, failed=failed)
 
-    # ---- the end --------------------------------------------------------------------------------------
+    # ---- shutdown ----
 
     def drain(self, reason: str, grace_s: float) -> None:
-        """Have this node's ranks moved away, live, for at most `grace_s` seconds; then leave."""
+        """Wait up to `grace_s` seconds for this node's ranks to migrate, then leave the job."""
         self._tasks.spawn(self.draining.run(self._config.node, reason, grace_s))
 
     def leave(self, reason: str, *, hard: bool = False, forward: signal.Signals | None = None) -> None:
-        """Leave the job for good, and stop this node's workers with `forward` (SIGTERM by default).
+        """Leave the job permanently and stop this node's workers with `forward` (SIGTERM by default).
 
-        The controller is told first, so that it replaces the ranks at once. If the script is handling the signal,
-        it is told last: recovery would abort the collectives of a checkpoint.
+        The controller is normally notified first, so that it replaces the ranks immediately. If the script
+        handles the signal, the controller is notified last, because recovery would abort the collectives of a
+        checkpoint.
         """
         ranks = [worker for worker in self._workers.living() if not self._workers.is_spare(worker)]
         handled = any(worker.process.signalled for worker in ranks)

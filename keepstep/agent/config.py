@@ -1,4 +1,4 @@
-"""What one agent is told when it is made: where the controller is, who it is, where its files go."""
+"""Agent configuration."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EMBEDDED_ORPHAN_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class ConsoleLine:
-    """One whole line of a worker for the console; `text` already carries its prefix, no newline."""
+    """One complete line of worker output. `text` includes the prefix but no newline."""
 
     text: str
     stream: str
@@ -32,22 +32,32 @@ class ConsoleLine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentConfig:
-    """Checked when built. Raises UsageError with one line.
+    """Agent settings. Construction raises UsageError if a value is invalid.
 
-    `controller_named`: by the user, so that its certificate must be for that host.
-    `embedded`: the agent lives in `keepstep run`'s own process; its workers then end with that process.
-    `advertise`: the address that this agent and its workers bind to and tell others; `peer_port`: where the
-    agent listens for other nodes, 0 takes a free one. `labels`: what placement goes by ("rack", "zone").
-    `record_bytes`, `orphan_timeout_s`, `record_ack_s`: None takes the job's own (5 s when embedded).
-    `vitals`: when a living worker is given up; None takes the core's own limits.
-    `controller_timeout_s`: an embedded agent without its controller for so long ends everything;
-    `isolation_timeout_s`: one in a process of its own, whose controller may be restarted or cut off.
-    `stop_grace_s`: before SIGKILL when the job has ended; `signal_grace_s`: after a forwarded signal (None: the same).
-    `cpus`: slot -> CPUs that its workers are bound to.
-    `working_dir`: where workers start; None takes the job's own. `tls`: None for plain connections.
-    `metrics`: where Prometheus may ask; None: nowhere. `health`: what watches the machine; None: nothing.
-    `say(text, level)`: one line for people. `host_controller(folder)`: go on with the job as its controller, from what
-    `keepstep.agent.control.failover` has laid there; None: this node cannot.
+    Attributes:
+        advertise: The address that the agent and its workers bind to and publish.
+        peer_port: The port for connections from other nodes. 0 picks a free port.
+        labels: Placement labels such as "rack" and "zone".
+        controller_named: Whether the user supplied the controller's host name, which its certificate must
+            then match.
+        embedded: Whether the agent runs inside `keepstep run`. Its workers then exit with that process.
+        record_bytes: Overrides the job's setting unless None.
+        orphan_timeout_s: Overrides the job's setting unless None. Defaults to 5 s when embedded.
+        record_ack_s: Overrides the job's setting unless None.
+        controller_timeout_s: How long an embedded agent runs without a controller.
+        isolation_timeout_s: The same limit for a standalone agent, whose controller may be restarting or
+            partitioned.
+        stop_grace_s: The delay before SIGKILL once the job has ended.
+        signal_grace_s: The delay before SIGKILL after a forwarded signal. None uses `stop_grace_s`.
+        cpus: The CPUs that each slot's workers are bound to.
+        vitals: Hang detection limits. None uses the defaults.
+        working_dir: The workers' working directory. None uses the job's.
+        tls: Certificate files. None disables TLS.
+        say: Called with the text and level of each user-facing message.
+        metrics: The address of the Prometheus endpoint. None disables it.
+        health: The hardware health monitor. None disables it.
+        host_controller: Starts a controller from the directory that `keepstep.agent.control.failover`
+            prepared. None if this node cannot host one.
     """
 
     controller_url: str
@@ -79,27 +89,29 @@ class AgentConfig:
 
     @property
     def alone_s(self) -> float:
-        """How long it goes on without its controller."""
+        """How long the agent keeps running without a controller."""
         return self.controller_timeout_s if self.embedded else self.isolation_timeout_s
 
     @property
     def peer_server_tls(self) -> ssl.SSLContext | None:
-        """For the connections from other nodes; None: without TLS."""
+        """The TLS context for connections from other nodes, or None without TLS."""
         return None if self.tls is None else self.tls.server()
 
     @property
     def peer_client_tls(self) -> ssl.SSLContext | None:
-        """For the connections to other nodes: they are known by address and token, not by name."""
+        """The TLS context for connections to other nodes, which are identified by address and token, not by
+        name.
+        """
         return None if self.tls is None else self.tls.client()
 
     def settle(self, spec: JobSpec) -> JobSpec:
-        """The job's description with what is different on this node. Raises WireError."""
+        """Return the job spec with this node's overrides applied. Raises WireError."""
         orphan_s = self.orphan_timeout_s
         if orphan_s is None:
             orphan_s = EMBEDDED_ORPHAN_TIMEOUT_S if self.embedded else spec.orphan_timeout_s
         record_bytes = self.record_bytes or spec.record_bytes
         if not 0 < record_bytes <= MAX_FRAME_BYTES // 2:
-            raise WireError(f"records of {record_bytes} bytes do not fit into a message")
+            raise WireError(f"state records of {record_bytes} bytes do not fit into a message")
         return replace(
             spec,
             record_bytes=record_bytes,
@@ -117,7 +129,9 @@ class AgentConfig:
         if not self.token:
             raise UsageError("an agent needs the job's token")
         if not self.node or "/" in self.node or self.node != self.node.strip():
-            raise UsageError(f"node name {self.node!r} must be text without slashes or outer spaces")
+            raise UsageError(
+                f"node name {self.node!r} must be non-empty, without slashes or surrounding spaces"
+            )
         if self.slots < 1:
             raise UsageError(f"an agent needs at least one slot, not {self.slots}")
         if not self.advertise:
@@ -126,8 +140,8 @@ class AgentConfig:
             raise UsageError(f"the port for other nodes must be between 0 and 65535, not {self.peer_port}")
         for name, value in self.labels.items():
             if not name or not isinstance(value, str):
-                raise UsageError(f"a label is NAME=VALUE, not {name!r}={value!r}")
-        # A record travels as base64 in one frame.
+                raise UsageError(f"a label must be NAME=VALUE, not {name!r}={value!r}")
+        # A state record is sent as base64 in a single frame.
         if self.record_bytes is not None and not 0 < self.record_bytes <= MAX_FRAME_BYTES // 2:
             raise UsageError(f"record size must be between 1 and {MAX_FRAME_BYTES // 2} bytes")
         for name in (

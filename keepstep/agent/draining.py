@@ -1,6 +1,7 @@
-"""A node that is told to end, and lives a little longer: its ranks go elsewhere first, live.
+"""Drains a node before it leaves the job.
 
-The controller is asked for a drain; the node is drained when none of its living workers plays a rank any more.
+The agent asks the controller to migrate the node's ranks. The node is drained once none of its live workers
+runs a rank.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ LOOK_S = 0.05
 
 
 class Draining:
-    """One order to leave. `send(event)` tells the controller, `leave(reason)` ends the agent."""
+    """Runs one drain. `send(event)` notifies the controller and `leave(reason)` stops the agent."""
 
     def __init__(
         self,
@@ -27,7 +28,7 @@ class Draining:
         send: Callable[[LeaveAnnounced], None],
         leave: Callable[[str], None],
     ) -> None:
-        self.done = False  # no rank was played here any more when it left
+        self.done = False  # whether all ranks had migrated when the agent left
         self._leave = leave
         self._workers = workers
         self._announcements = announcements
@@ -35,17 +36,17 @@ class Draining:
         self._reason: str | None = None
 
     def tell_again(self, node: str) -> None:
-        """The controller has forgotten it: the agent came back after a loss of the connection."""
+        """Send the drain request, if there is one. The controller forgets it when the connection is lost."""
         if self._reason is not None:
             self._send(LeaveAnnounced(node=node, reason=self._reason))
 
     def default_grace_s(self) -> float:
-        """Enough time to migrate the slowest of this node's ranks."""
+        """Return the time needed to migrate the slowest of this node's ranks."""
         needed_s = (DRAIN.timeout_s(worker.page.workload) for worker in self._workers.living())
         return round(max(needed_s, default=DRAIN.minimum_s))
 
     async def run(self, node: str, reason: str, grace_s: float) -> None:
-        """Leave as soon as no rank is played here, after `grace_s` seconds all the same."""
+        """Leave the job once the node is drained, or after `grace_s` seconds."""
         until_s = time.monotonic() + grace_s
         if not self.empty:
             self._reason = reason
@@ -57,7 +58,7 @@ class Draining:
 
     @property
     def empty(self) -> bool:
-        """Whether no living worker of this node belongs to the newest generation (a donor does, until it retires)."""
+        """Whether no live worker here is in the latest generation. A donor counts until it retires."""
         newest = self._announcements.newest
         members = () if newest is None else newest.generation.members
         return not any(worker.number in members for worker in self._workers.living())

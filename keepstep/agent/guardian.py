@@ -1,8 +1,8 @@
-"""Outlives an embedded agent by a moment: when that process is gone, its workers and files go too.
+"""A helper process that removes an embedded agent's workers and files after the agent's process dies.
 
-PR_SET_PDEATHSIG would reach the direct children only (no loader's workers, no files), would be tied to
-the *thread* that started them, and needs code between fork and exec. This small process holds the end
-of a pipe instead: whatever way the launcher ends, SIGKILL included, the pipe closes.
+The helper waits on a pipe, which closes however the launcher exits, including SIGKILL. PR_SET_PDEATHSIG is
+not enough: it reaches only direct children (not DataLoader workers or files), is tied to the parent *thread*,
+and needs code between fork and exec.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ END_DEADLINE_S = 5.0
 
 
 class Guardian:
-    """The agent's end of the pipe. Whoever uses `pages` is ended, then the folders of `remove` go."""
+    """The agent's end of the pipe. When it closes, processes that use `segments` are killed and `remove` is
+    deleted.
+    """
 
     def __init__(self, pages: Path, remove: Sequence[Path] = ()) -> None:
         root = str(Path(keepstep.__file__).parent.parent)
         self._child = subprocess.Popen(
-            # -S: it needs nothing installed, and starts faster.
+            # -S: the helper needs no installed packages and starts faster without them.
             [sys.executable, "-S", "-m", "keepstep.agent.guardian", str(pages), *map(str, remove)],
             env={"PYTHONPATH": root, "PATH": os.environ.get("PATH", "")},
             cwd="/",
@@ -36,7 +38,7 @@ class Guardian:
         )
 
     def dismiss(self) -> None:
-        """Everything is tidied up: it looks once more and leaves. Blocks, at most END_DEADLINE_S."""
+        """Let the helper run its cleanup and exit. Blocks for up to END_DEADLINE_S."""
         assert self._child.stdin is not None
         self._child.stdin.close()
         try:
@@ -47,7 +49,7 @@ class Guardian:
 
 
 def main(pages: Path, *remove: Path) -> None:
-    """Wait for the end of the pipe, then leave nothing."""
+    """Wait for the pipe to close, then kill the workers and remove the directories."""
     while os.read(0, 4096):
         pass
     cleanup.end_users_of(pages)

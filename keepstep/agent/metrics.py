@@ -1,6 +1,6 @@
-"""What Prometheus reads of one node: its workers' pages and processes, looked at when it is asked for.
+"""Prometheus metrics for one node, read from the workers' shared memory and /proc on each scrape.
 
-Series name living workers only, so their number is bounded by the node's slots. Names and units: docs/metrics.md.
+Only live workers have series, so their number is bounded by the node's slots.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ WORKER = ["worker", "rank"]
 
 
 class NodeMetrics:
-    """The text of an agent's /metrics."""
+    """Produces the agent's /metrics response."""
 
     def __init__(
         self,
@@ -47,13 +47,15 @@ class NodeMetrics:
         self._registry.register(_Collected(self.families))
 
     def text(self) -> bytes:
-        """The exposition, as Prometheus reads it."""
+        """Return the metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def families(self) -> Iterator[Metric]:
-        """Every metric of the agent."""
+        """Yield all of the agent's metrics."""
         info = GaugeMetricFamily(
-            "keepstep_agent_info", "Always 1; the labels tell the node.", labels=["node", "version"]
+            "keepstep_agent_info",
+            "Always 1. The labels identify the node and version.",
+            labels=["node", "version"],
         )
         info.add_metric([self._node, __version__], 1)
         yield info
@@ -61,12 +63,12 @@ class NodeMetrics:
         away_s = 0.0 if lost_s is None else time.monotonic() - lost_s
         yield GaugeMetricFamily(
             "keepstep_agent_controller_away_seconds",
-            "How long the controller has been out of reach; 0 while it is connected.",
+            "How long the controller has been unreachable; 0 while connected.",
             away_s,
         )
-        yield GaugeMetricFamily("keepstep_agent_slots", "Places for workers on this node.", self._slots)
+        yield GaugeMetricFamily("keepstep_agent_slots", "Worker slots on this node.", self._slots)
         living = self._workers.living()
-        yield GaugeMetricFamily("keepstep_agent_workers", "Living workers of this node.", len(living))
+        yield GaugeMetricFamily("keepstep_agent_workers", "Live workers on this node.", len(living))
         yield from self._of_pages(living)
         yield from self._of_processes(living)
 
@@ -76,10 +78,10 @@ class NodeMetrics:
 
     def _of_pages(self, living: list[Worker]) -> Iterator[Metric]:
         steps = GaugeMetricFamily(
-            "keepstep_worker_step", "Steps that the worker's state holds.", labels=WORKER
+            "keepstep_worker_step", "Steps that the worker has committed.", labels=WORKER
         )
         generation = GaugeMetricFamily(
-            "keepstep_worker_generation", "The generation that the worker lives in.", labels=WORKER
+            "keepstep_worker_generation", "The worker's current generation.", labels=WORKER
         )
         collectives = CounterMetricFamily(
             "keepstep_worker_collectives", "Collectives that the worker has entered.", labels=WORKER
@@ -94,11 +96,12 @@ class NodeMetrics:
         )
         gate_s = SummaryMetricFamily(
             "keepstep_worker_gate_seconds",
-            "Time in gates that passed: writing the record, and waiting for the slowest rank.",
+            "Time in successful commit barriers, spent saving per-rank state and waiting for the "
+            "slowest rank.",
             labels=WORKER,
         )
         record = GaugeMetricFamily(
-            "keepstep_worker_record_bytes", "Size of the worker's newest record.", labels=WORKER
+            "keepstep_worker_record_bytes", "Size of the worker's latest state record.", labels=WORKER
         )
         for worker in living:
             labels, page = self._labels(worker), worker.page
@@ -115,16 +118,16 @@ class NodeMetrics:
 
     def _of_processes(self, living: list[Worker]) -> Iterator[Metric]:
         cpu = CounterMetricFamily(
-            "keepstep_worker_cpu_seconds", "Processor time of the worker's process.", labels=WORKER
+            "keepstep_worker_cpu_seconds", "CPU time of the worker's process.", labels=WORKER
         )
         memory = GaugeMetricFamily(
-            "keepstep_worker_resident_bytes", "Memory that the worker's process holds.", labels=WORKER
+            "keepstep_worker_resident_bytes", "Resident memory of the worker's process.", labels=WORKER
         )
         for worker in living:
             pid = worker.pid
             found, statm = procfs.stat(pid), procfs.read(pid, "statm", 256)
             if found is None or not statm:
-                continue  # it ended meanwhile
+                continue  # the process has just exited
             labels = self._labels(worker)
             cpu.add_metric(labels, found.cpu_ticks / _TICKS_PER_S)
             memory.add_metric(labels, int(statm.split()[1]) * _PAGE_BYTES)
@@ -137,13 +140,13 @@ def metrics_of(
     announcements: Announcements,
     controller: ControllerConnection,
 ) -> MetricsListener:
-    """The listener that the agent's configuration asks for; it stays closed where none is asked for."""
+    """Create the metrics listener. It opens no port unless one is configured."""
     metrics = NodeMetrics(config.node, config.slots, workers, announcements, controller)
     return MetricsListener(config.metrics, config.token, metrics.text, CONTENT_TYPE)
 
 
 class _Collected(Collector):
-    """prometheus-client's way to ask for families at each scrape."""
+    """Adapts a function to prometheus-client's collector interface."""
 
     def __init__(self, families: Callable[[], Iterator[Metric]]) -> None:
         self._families = families
@@ -152,5 +155,5 @@ class _Collected(Collector):
         yield from self._families()
 
     def describe(self) -> Iterator[Metric]:
-        """Nothing to check at registration: there may be no worker yet."""
+        """Yield nothing, so that registration does not collect before any worker exists."""
         yield from ()

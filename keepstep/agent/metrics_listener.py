@@ -1,7 +1,7 @@
-"""An agent's small HTTP listener for Prometheus: GET /metrics, and nothing else. There only when it is asked for.
+"""An optional, minimal HTTP server for GET /metrics.
 
-Requests are read within a deadline and a bound; a token of the job is shown, unless this machine's processes may
-look without one. It does not know what the text says.
+Requests are limited in time and size. They need one of the job's tokens, unless loopback clients are
+exempted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _REASONS = {200: "OK", 400: "Bad Request", 401: "Unauthorized", 404: "Not Found"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsAddress:
-    """Where to listen. `open`: processes of this machine need no token."""
+    """The address to listen on. If `open` is set, loopback clients need no token."""
 
     port: int
     host: str = "127.0.0.1"
@@ -33,7 +33,7 @@ class MetricsAddress:
 
 
 class MetricsListener:
-    """Serves `text()`. `run` it in the agent's loop; `url` is known once it listens."""
+    """Serves `text()`. Call `run` in the agent's event loop; `url` is set once it is listening."""
 
     def __init__(
         self, address: MetricsAddress | None, token: str, text: Callable[[], bytes], content_type: str
@@ -46,14 +46,14 @@ class MetricsListener:
         self.url = ""
 
     async def run(self) -> None:
-        """Listen, if it was asked for, until cancelled. Raises UsageError when the port cannot be had."""
+        """Listen until cancelled, if an address is configured. Raises UsageError if the port cannot be bound."""
         if self._address is None:
             return
         host, port = self._address.host, self._address.port
         try:
             server = await asyncio.start_server(self._serve, host, port, limit=MAX_REQUEST_BYTES)
         except OSError as error:
-            why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be had: {error.strerror}"
+            why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
             raise UsageError(f"--metrics-port {port} on {host} {why}") from None
         bound = server.sockets[0].getsockname()
         name = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
@@ -74,7 +74,7 @@ class MetricsListener:
             finally:
                 self._connections -= 1
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # whoever does not ask properly gets no answer
+            pass  # drop malformed, oversized and slow requests
         finally:
             writer.close()
             with contextlib.suppress(OSError):

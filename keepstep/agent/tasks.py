@@ -1,8 +1,7 @@
-"""What an agent does side by side: the first failure ends all of it. It does not know what the work is.
+"""The agent's background tasks and the timer for periodic polling.
 
-One clock for everything here that looks round at regular times: who looks equally often looks together.
-
-Beside ranks that use every core each waking costs them more than the look itself, since the caches are theirs.
+`tick` aligns pollers with the same interval so that they wake up together. When the ranks use every core,
+each wakeup evicts their caches, which costs more than the poll itself.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any
 
 
 class Tasks:
-    """The agent's running tasks, and the word that it is over. Use it in one loop."""
+    """A group of tasks that ends at the first failure. Use it from a single event loop."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
@@ -23,7 +22,7 @@ class Tasks:
         self._failure: Exception | None = None
 
     def spawn(self, work: Coroutine[Any, Any, None], *, wanted: bool = False) -> asyncio.Task[None]:
-        """Begin with it now. Should it raise, everything is over. `wanted`: `finish` waits for its result."""
+        """Start a task. If it raises, the group ends. `finish` waits for tasks that are `wanted`."""
         task = asyncio.create_task(work)
         self._running.add(task)
         if wanted:
@@ -32,28 +31,28 @@ class Tasks:
         return task
 
     def end(self, error: Exception | None = None) -> None:
-        """It is over, in order or because of `error`; of several errors the first counts."""
+        """End the group, optionally with an error. Only the first error is kept."""
         self._failure = self._failure or error
         self._over.set()
 
     async def until_over(self) -> None:
-        """Wait for `end`, or for the first failure."""
+        """Wait for `end` or the first failure."""
         await self._over.wait()
 
     async def finish(self, timeout_s: float) -> None:
-        """Give wanted work so long to come to its end."""
+        """Wait up to `timeout_s` seconds for the `wanted` tasks."""
         if self._wanted:
             await asyncio.wait(self._wanted, timeout=timeout_s)
 
     async def cancel(self) -> None:
-        """Cancel what still runs, and wait until it has ended."""
+        """Cancel the remaining tasks and wait for them."""
         left = list(self._running)
         for task in left:
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)
 
     def raise_failure(self) -> None:
-        """Raises what ended it, if that was a failure."""
+        """Raise the error that ended the group, if any."""
         if self._failure is not None:
             raise self._failure
 
@@ -66,5 +65,5 @@ class Tasks:
 
 
 async def tick(interval_s: float, least_s: float = 0.0) -> None:
-    """Sleep until the clock stands at the next multiple of `interval_s`, and for `least_s` at least."""
+    """Sleep until the next multiple of `interval_s` on the monotonic clock, but for at least `min_s`."""
     await asyncio.sleep(max(least_s, interval_s - time.monotonic() % interval_s))

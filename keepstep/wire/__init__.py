@@ -1,1 +1,3 @@
-"""Speaks: messages as bytes, frames, the shared-memory page. Versioned, strict, never pickle."""
+"""Message encoding, framing and shared-memory layouts. All formats are versioned and strict; none uses
+pickle.
+"""

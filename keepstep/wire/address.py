@@ -1,7 +1,4 @@
-"""HOST:PORT as text, one way to write it and one to read it; an IPv6 host stands in brackets.
-
-Text only: no name is looked up, nothing is connected.
-"""
+"""Formats and parses HOST:PORT addresses, with IPv6 hosts in brackets. Host names are not resolved."""
 
 from __future__ import annotations
 
@@ -9,12 +6,12 @@ import ipaddress
 
 
 def format_address(host: str, port: int) -> str:
-    """host:port, with brackets round an IPv6 address."""
+    """Return "host:port", with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """The reverse of `format_address`. Raises ValueError, in one line; ::1:80 without brackets is none."""
+    """Parse the result of `format_address`. Raises ValueError, also for an IPv6 host without brackets."""
     host, separator, port_text = address.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     bare = host[1:-1] if bracketed else host

@@ -1,14 +1,16 @@
-"""How a listener for other nodes and its caller prove the job's token to each other without showing it.
+"""Job tokens and the handshake in which two nodes prove that they have the token without revealing it.
 
-The listener speaks first: a banner with a fresh nonce. The caller answers with one small frame: an HMAC over
-banner and hello, keyed by the token, a nonce of its own, and the hello, which is parsed only when the HMAC is
-right. The listener answers with an HMAC over all of that, and its reply. A stranger on either side learns
-nothing with which it could speak as the other; whoever only passes the bytes on is caught by the address
-that the hello names (PeerHello.to). What follows is neither encrypted nor signed: that is TLS's part.
+The handshake follows the three-pass mutual authentication of ISO/IEC 9798-4:
 
-Bytes only: no socket, no clock. Source: the pattern of ISO/IEC 9798-4, mutual authentication in three passes.
+1. The listener sends a banner with a fresh nonce.
+2. The caller sends an HMAC (keyed by the token) over the banner, its own nonce and its hello, followed by
+that nonce and the hello. The hello is parsed only if the HMAC is valid.
+3. The listener sends an HMAC over all of the above and its reply, followed by the reply.
 
-Secrets of a job: the token that may do everything, and the one that follows from it and may only look.
+An attacker learns nothing that lets it impersonate either side. A relay is detected through the address in
+the hello (`PeerHello.to`). Later traffic is neither encrypted nor signed unless TLS is enabled.
+
+A job has a full-access token and a read-only token derived from it. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,30 +26,30 @@ MAGIC = b"KSP1"
 NONCE_BYTES = 32
 PROOF_BYTES = 32
 BANNER_BYTES = len(MAGIC) + NONCE_BYTES
-MAX_GREETING_BYTES = 2048  # all that a stranger can make a listener read
+MAX_GREETING_BYTES = 2048  # the most that a listener reads from an unauthenticated client
 
 _CALLER, _LISTENER = b"keepstep peer caller\0", b"keepstep peer listener\0"
 
 
 def make_banner() -> bytes:
-    """The listener's first bytes, never the same twice."""
+    """Return a banner with a fresh nonce."""
     return MAGIC + secrets.token_bytes(NONCE_BYTES)
 
 
 def check_banner(banner: bytes) -> None:
-    """Raises WireError when these are not the first bytes of an agent's listener."""
+    """Raise WireError unless this is the banner of an agent's listener."""
     if len(banner) != BANNER_BYTES or not banner.startswith(MAGIC):
-        raise WireError("who answers there is no agent of this version of Keepstep")
+        raise WireError("the peer is not an agent of this version of Keepstep")
 
 
 def greet(token: str, banner: bytes, hello: bytes) -> bytes:
-    """The caller's one frame."""
+    """Return the caller's authenticated greeting."""
     body = secrets.token_bytes(NONCE_BYTES) + hello
     return _proof(token, _CALLER, banner, body) + body
 
 
 def hello_of(token: str, banner: bytes, greeting: bytes) -> bytes | None:
-    """The hello in a greeting; None when its sender does not have the token. Takes the same time for both."""
+    """Return the hello in a greeting, or None if the sender lacks the token. The comparison is constant-time."""
     proof, body = greeting[:PROOF_BYTES], greeting[PROOF_BYTES:]
     if not hmac.compare_digest(proof, _proof(token, _CALLER, banner, body)) or len(body) < NONCE_BYTES:
         return None
@@ -55,12 +57,12 @@ def hello_of(token: str, banner: bytes, greeting: bytes) -> bytes | None:
 
 
 def reply(token: str, banner: bytes, greeting: bytes, message: bytes) -> bytes:
-    """The listener's frame to a caller that has the token."""
+    """Return the listener's authenticated reply to a verified greeting."""
     return _proof(token, _LISTENER, banner, greeting, message) + message
 
 
 def message_of(token: str, banner: bytes, greeting: bytes, answer: bytes) -> bytes:
-    """The message in the listener's reply. Raises WireError when the listener does not have the token."""
+    """Return the message in the listener's reply. Raises WireError if the listener lacks the token."""
     proof, message = answer[:PROOF_BYTES], answer[PROOF_BYTES:]
     if not hmac.compare_digest(proof, _proof(token, _LISTENER, banner, greeting, message)):
         raise WireError("the listener does not have this job's token")
@@ -76,12 +78,11 @@ def _proof(token: str, side: bytes, *parts: bytes) -> bytes:
 
 
 def same_token(shown: str, expected: str) -> bool:
-    """Compared in constant time, so that a stranger cannot guess it letter by letter."""
+    """Compare two tokens in constant time to prevent timing attacks."""
     return hmac.compare_digest(shown.encode("utf-8", "replace"), expected.encode("utf-8"))
 
 
 def read_token(token: str) -> str:
-    """The secret that may look and not touch. It follows from the job's own, so a restarted controller has the same;
-    nobody can go the other way."""
+    """Derive the read-only token. The derivation is one-way, and gives the same result after a restart."""
     digest = hmac.digest(token.encode(), b"keepstep: read only", hashlib.sha256)
     return base64.urlsafe_b64encode(digest).decode().rstrip("=")

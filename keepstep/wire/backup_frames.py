@@ -1,8 +1,7 @@
-"""A record on its way to the agent that keeps it, as binary frames: only what changed, and the acknowledgement.
+"""Binary frames that send a state record to its backup node and acknowledge it.
 
-A record follows the one before it on the same connection: parts that both have, aligned at their ends (what
-grows or shrinks in a record is its description, at the front), are not sent again. It does not know sockets,
-and what a record means it does not know either.
+A record is sent as a delta against the previous one on the same connection. The two are aligned at their
+ends, because the part of a record that varies in size is its header.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from keepstep.wire.framing import MAX_FRAME_BYTES
 MAX_RECORD_BYTES = MAX_FRAME_BYTES // 2
 KINDS = ("start", "gate")
 
-# sequence, rank, generation, kind, has a lineage, step, lineage, whole length, CRC-32 of it, number of ranges
+# sequence, rank, generation, kind, has a lineage, step, lineage, total length, CRC-32, number of ranges
 _HEAD = struct.Struct(">QIIBBQ16sIII")
-_RANGE = struct.Struct(">II")  # begin and end within the record
+_RANGE = struct.Struct(">II")  # start and end offsets in the record
 _ACK = struct.Struct(">QB")
 ACK_BYTES = _ACK.size
 _LEAST_BLOCK_BYTES, _MOST_BLOCKS = 512, 512
@@ -31,7 +30,7 @@ Ranges = Sequence[tuple[int, int]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecordSent:
-    """One record as it arrived. `sequence` counts within the connection; `generation` is the sender's."""
+    """A state record in transit. `sequence` counts per connection, and `generation` is the sender's."""
 
     sequence: int
     rank: int
@@ -40,11 +39,11 @@ class RecordSent:
     step: int
     lineage: str
     payload: bytes
-    chunks: tuple[Chunk, ...] = ()  # on the backup node: keeps those that the payload lists alive
+    chunks: tuple[Chunk, ...] = ()  # on the backup node, keeps the listed chunks alive
 
 
 def changed_ranges(old: bytes, new: bytes) -> list[tuple[int, int]]:
-    """The ranges of `new` that are not in `old` at the same distance from the end; block by block."""
+    """Return the block ranges of `new` that differ from `old` when both are aligned at their ends."""
     size = len(new)
     block = max(_LEAST_BLOCK_BYTES, -(-size // _MOST_BLOCKS))
     shift = len(old) - size
@@ -64,7 +63,7 @@ def changed_ranges(old: bytes, new: bytes) -> list[tuple[int, int]]:
 
 
 def pack_record(record: RecordSent, before: bytes) -> bytes:
-    """The frame's payload; `before`: the record sent just before it on this connection, b"" for the first."""
+    """Encode a record. `before` is the previous payload on this connection, or b"" for the first."""
     payload = record.payload
     ranges = changed_ranges(before, payload) if before else [(0, len(payload))]
     head = _HEAD.pack(
@@ -84,7 +83,7 @@ def pack_record(record: RecordSent, before: bytes) -> bytes:
 
 
 def unpack_record(data: bytes, before: bytes) -> RecordSent:
-    """The reverse of `pack_record`. Raises WireError, whatever the bytes are."""
+    """Decode the result of `pack_record`. Raises WireError for any malformed input."""
     try:
         sequence, rank, generation, kind, has_lineage, step, lineage, size, crc, count = _HEAD.unpack_from(
             data
@@ -93,13 +92,13 @@ def unpack_record(data: bytes, before: bytes) -> RecordSent:
             raise WireError(f"a record of {size} bytes is larger than the limit of {MAX_RECORD_BYTES}")
         at = _HEAD.size + count * _RANGE.size
         if at > len(data) or kind >= len(KINDS):
-            raise WireError("a record's frame is malformed")
+            raise WireError("a state record's frame is malformed")
         ranges = [_RANGE.unpack_from(data, _HEAD.size + n * _RANGE.size) for n in range(count)]
         payload = _patched(before, size, ranges, memoryview(data)[at:])
     except struct.error:
-        raise WireError("a record's frame is cut short") from None
+        raise WireError("a state record's frame is truncated") from None
     if zlib.crc32(payload) != crc:
-        raise WireError(f"a record of rank {rank} does not have the checksum that its frame names")
+        raise WireError(f"a state record of rank {rank} has the wrong checksum")
     return RecordSent(
         sequence=sequence,
         rank=rank,
@@ -112,29 +111,29 @@ def unpack_record(data: bytes, before: bytes) -> RecordSent:
 
 
 def _patched(before: bytes, size: int, ranges: Ranges, literal: memoryview) -> bytes:
-    """`before`, aligned at the end, with the ranges filled from `literal`."""
+    """Return `before`, aligned at its end, with `ranges` replaced by the bytes in `literal`."""
     shift, at, taken = len(before) - size, 0, 0
     parts: list[bytes | memoryview] = []
     for begin, end in [*ranges, (size, size)]:
         if not at <= begin <= end <= size or (begin > at and at + shift < 0):
-            raise WireError("a record's frame names ranges that do not follow each other")
+            raise WireError("a state record's frame has ranges that are out of order or out of bounds")
         if begin > at:
             parts.append(memoryview(before)[at + shift : begin + shift])
         parts.append(literal[taken : taken + end - begin])
         taken += end - begin
         at = end
     if taken != len(literal):
-        raise WireError("a record's frame does not have the length that its ranges name")
+        raise WireError("the length of a state record's frame does not match its ranges")
     return b"".join(parts)
 
 
 def pack_ack(sequence: int, kept: bool) -> bytes:
-    """The keeper has dealt with a record; not `kept`: it has no room for it."""
+    """Encode an acknowledgement. `kept` is False if the backup node did not store the record."""
     return _ACK.pack(sequence, kept)
 
 
 def unpack_ack(data: bytes) -> tuple[int, bool]:
-    """(sequence, kept). Raises WireError."""
+    """Decode an acknowledgement into (sequence, kept). Raises WireError."""
     if len(data) != ACK_BYTES:
         raise WireError(f"an acknowledgement has {ACK_BYTES} bytes, not {len(data)}")
     sequence, kept = _ACK.unpack(data)

@@ -1,7 +1,7 @@
-"""Records that exceed the record limit: content-addressed chunks and the index that lists them.
+"""Content-addressed chunks and their index, for state records that exceed the size limit.
 
-The index takes the record's place in the shared-memory page and on the backup node. Consecutive records share the
-chunks that did not change, so those are neither stored nor sent again.
+The index takes the record's place in the shared-memory segment and on the backup node. Consecutive records
+share unchanged chunks, which are neither stored nor sent again.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ def unpack_request(frame: bytes) -> tuple[int, bytes]:
 
 
 def chunk_directory(page_path: str) -> str:
-    """Return the directory with the chunks of a page's records: one file each, named by its digest."""
+    """Return the directory with a segment's chunks. Each chunk is a file named by its digest."""
     return page_path + ".chunks"
 
 
 def read_chunk(page_path: str, digest: bytes) -> bytes | None:
-    """Return a chunk of a page's records, or None if it cannot be read."""
+    """Return one of a segment's chunks, or None if it cannot be read."""
     try:
         with open(os.path.join(chunk_directory(page_path), digest.hex()), "rb") as file:
             return file.read(CHUNK_BYTES)

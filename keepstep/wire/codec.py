@@ -1,8 +1,6 @@
-"""Messages to bytes and back: one JSON object, "type" naming the class. Strict in both directions.
+"""Strict encoding and decoding of messages as JSON objects, with the wire tag in "type".
 
-The annotations of the dataclasses are the schema; nothing else describes a message. A peer's bytes
-are never trusted: whatever is wrong with them ends as one WireError. It does not know sockets,
-lengths or who is speaking.
+The dataclass annotations are the only schema. Input is untrusted, and any defect in it raises WireError.
 """
 
 from __future__ import annotations
@@ -30,16 +28,16 @@ _MAX_DEPTH = 64
 
 
 def encode(message: object) -> bytes:
-    """The message as UTF-8 JSON. Raises WireError when it is no message or a field does not fit its type."""
+    """Encode a message as UTF-8 JSON. Raises WireError for an unregistered class or a mistyped field."""
     cls: type = type(message)
     if cls not in TAGS:
-        raise WireError(f"{cls.__name__} is no message of the protocol")
+        raise WireError(f"{cls.__name__} is not a protocol message")
     body = _schema(cls).encode(message)
     return _ENCODER.encode({"type": TAGS[cls], **body}).encode()
 
 
 def decode(data: bytes) -> Any:
-    """The message in `data`. Raises WireError with one line, whatever the bytes are."""
+    """Decode a message. Raises WireError with a one-line message for any malformed input."""
     try:
         raw = _DECODER.decode(data.decode("utf-8"))
     except RecursionError:
@@ -56,17 +54,17 @@ def decode(data: bytes) -> Any:
 
 
 def as_json(message: object) -> dict[str, Any]:
-    """The message as plain JSON values, for a file that keeps it among others."""
+    """Return a message as JSON values, for embedding in a file."""
     value: dict[str, Any] = json.loads(encode(message))
     return value
 
 
 def from_json(value: Any) -> Any:
-    """The message that `as_json` described. Raises WireError."""
+    """Decode the result of `as_json`. Raises WireError."""
     try:
         return decode(json.dumps(value).encode())
     except (TypeError, ValueError) as error:
-        raise WireError(f"message is no JSON value: {_short(str(error))}") from None
+        raise WireError(f"message is not a JSON value: {_short(str(error))}") from None
 
 
 def stored_job_spec(value: Any) -> Any:
@@ -78,11 +76,11 @@ def stored_job_spec(value: Any) -> Any:
     return from_json({**as_json(messages.JobSpec(args=(), **required)), **value})
 
 
-# ---- one dataclass --------------------------------------------------------------------------------
+# ---- dataclasses ----
 
 
 class _Schema:
-    """How the fields of one dataclass are written and read."""
+    """Encodes and decodes the fields of one dataclass."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -129,12 +127,12 @@ def _schema(cls: type) -> _Schema:
     return _Schema(cls)
 
 
-# ---- one annotation -------------------------------------------------------------------------------
+# ---- field types ----
 
 
 @functools.cache
 def _converters(hint: Any) -> tuple[Convert, Convert]:
-    """(write, read) for one annotation. Raises TypeError for an annotation that has no JSON form."""
+    """Return (write, read) for an annotation. Raises TypeError if it has no JSON form."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if hint is Any:
         return _plain, _plain
@@ -157,7 +155,7 @@ def _converters(hint: Any) -> tuple[Convert, Convert]:
 
 
 def _int(value: Any) -> int:
-    if type(value) is int:  # thousands of agents count steps, one by one
+    if type(value) is int:  # fast path for step counts from thousands of agents
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
@@ -193,7 +191,7 @@ def _read_str(value: Any) -> str:
 
 
 def _write_str(value: Any) -> str:
-    """Text from the machine (paths, tracebacks) may hold stray surrogates: they are sent escaped."""
+    """Escape lone surrogates, which paths and tracebacks may contain."""
     if not isinstance(value, str):
         raise _unfit("text", value)
     return value.encode("utf-8", "backslashreplace").decode()
@@ -230,7 +228,7 @@ _SCALARS: dict[Any, tuple[Convert, Convert]] = {
 
 
 def _plain(value: Any, depth: int = 0) -> Any:
-    """A free JSON value (evidence, ledger bodies): checked all the way down, tuples become lists."""
+    """Validate an untyped JSON value (diagnostics, ledger bodies) recursively. Tuples become lists."""
     if depth > _MAX_DEPTH:
         raise WireError("value is nested too deeply")
     if value is None or isinstance(value, bool):
@@ -245,7 +243,7 @@ def _plain(value: Any, depth: int = 0) -> Any:
         return [_plain(item, depth + 1) for item in value]
     if isinstance(value, Mapping):
         if not all(isinstance(key, str) for key in value):
-            raise WireError("keys of a free value must be text")
+            raise WireError("keys of an untyped value must be text")
         return {_write_str(key): _plain(item, depth + 1) for key, item in value.items()}
     raise _unfit("a JSON value", value)
 
@@ -253,7 +251,7 @@ def _plain(value: Any, depth: int = 0) -> Any:
 def _optional(hint: Any, args: tuple[Any, ...]) -> tuple[Convert, Convert]:
     inner = [arg for arg in args if arg is not type(None)]
     if len(inner) != 1 or len(args) != 2:
-        raise TypeError(f"no JSON form for {hint}: only `T | None` can be told apart")
+        raise TypeError(f"no JSON form for {hint}: the only supported union is `T | None`")
     write, read = _converters(inner[0])
     return (
         lambda value: None if value is None else write(value),
@@ -301,7 +299,7 @@ def _sequence(args: tuple[Any, ...]) -> tuple[Convert, Convert]:
 
 
 def _mapping(key_hint: Any, value_hint: Any) -> tuple[Convert, Convert]:
-    """JSON's keys are text; whole numbers are written in decimal, in the one usual way."""
+    """Return the converters for a mapping. Integer keys are written as canonical decimal strings."""
     if key_hint not in (int, str):
         raise TypeError("keys of a mapping must be int or str")
     write_value, read_value = _converters(value_hint)
@@ -324,8 +322,11 @@ def _mapping(key_hint: Any, value_hint: Any) -> tuple[Convert, Convert]:
 
 
 def _are_plain(numbers: Collection[Any], kind: type) -> bool:
-    """Whether all are of this very type, and finite: thousands of agents tell of each worker, so they are not looked at
-    one by one. False is no verdict."""
+    """Return whether all numbers are finite and exactly of type `kind`.
+
+    This is a fast path for per-worker reports from thousands of agents. False only means that each value must
+    be checked individually.
+    """
     return {kind}.issuperset(map(type, numbers)) and (kind is int or math.isfinite(sum(numbers)))
 
 
@@ -334,7 +335,7 @@ def _write_int_key(key: Any) -> str:
 
 
 def _read_int_keys(texts: Collection[str]) -> list[int]:
-    """As `_read_int_key` of each, which also says what is wrong with one."""
+    """Parse integer keys in bulk, falling back to `_read_int_key` for the error message."""
     try:
         numbers = list(map(int, texts))
     except ValueError:
@@ -352,18 +353,18 @@ def _read_int_key(text: str) -> int:
     return number
 
 
-# ---- small helpers --------------------------------------------------------------------------------
+# ---- helpers ----
 
 
 def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise ValueError("a key stands twice in one object")
+        raise ValueError("duplicate key in an object")
     return found
 
 
 def _refuse_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no number")
+    raise ValueError(f"{name} is not a valid number")
 
 
 def _unfit(expected: str, value: Any) -> WireError:
@@ -376,11 +377,11 @@ def _kind(value: Any) -> str:
 
 
 def _short(text: str) -> str:
-    """One line, bounded: a stranger's bytes must not flood or garble a log."""
+    """Truncate text to one short ASCII line, so that untrusted input cannot flood or garble a log."""
     line = text.encode("ascii", "backslashreplace").decode().replace("\n", " ").replace("\r", " ")
     return line if len(line) <= _MAX_SHOWN else line[: _MAX_SHOWN - 3] + "..."
 
 
-# Made once: `json.loads` with arguments would build a new one for every message.
+# Created once, because `json.loads` with arguments builds a new decoder on every call.
 _ENCODER = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 _DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_refuse_constant)

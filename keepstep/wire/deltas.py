@@ -1,6 +1,6 @@
-"""A generation told as what changed since the one before: thousands of ranks stay where they are.
+"""Encodes a generation as a delta against the previous one, since most ranks keep their worker.
 
-Pure functions over announcements; who was told what is the sender's business.
+The sender must track which generation each receiver has.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from keepstep.wire.messages import AnnounceChange
 
 
 def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
-    """What turns `old` into `new`; None where only the whole will do (another world)."""
+    """Return the delta from `old` to `new`, or None if a full announcement is needed, as after a full
+    restart.
+    """
     before, after = old.generation, new.generation
     if after.fresh or len(before.ranks) != len(after.ranks):
         return None
@@ -36,14 +38,16 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
 
 
 def changed(old: Announce | None, change: AnnounceChange) -> Announce:
-    """The announcement that `change` stands for. Raises WireError when it does not fit `old`."""
+    """Apply a delta and return the full announcement. Raises WireError if it does not apply to `old`."""
     if old is None or old.generation.number != change.base:
         known = "none" if old is None else str(old.generation.number)
-        raise WireError(f"a change of generation {change.base} does not fit: {known} is known here")
+        raise WireError(
+            f"a delta against generation {change.base} does not apply: the known generation is {known}"
+        )
     ranks = list(old.generation.ranks)
     for rank, worker in change.ranks.items():
         if not 0 <= rank < len(ranks):
-            raise WireError(f"a change names rank {rank} of {len(ranks)}")
+            raise WireError(f"a delta refers to rank {rank}, but there are {len(ranks)} ranks")
         ranks[rank] = worker
     generation = Generation(
         number=change.number,

@@ -1,8 +1,8 @@
-"""The last collectives of every group of one worker, in a shared-memory file beside its page.
+"""A shared-memory ring buffer with the latest collectives of each of a worker's process groups.
 
-The worker stores one entry as it enters a collective and one word when it learns that it has ended; the
-agent reads whenever it likes, also after SIGKILL or SIGSTOP. Neither waits for the other. An entry that is
-not marked as done may be done all the same: that is noted when somebody waits for it, not before.
+The worker writes an entry when it enters a collective and one word when it sees the collective finish. The
+agent can read at any time without locking, even after SIGKILL or SIGSTOP. An entry without an end time may
+have finished anyway, because completion is recorded only when the work is waited for.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_GROUPS = 256
 LABEL_BYTES = 192
 _LISTED_RANKS = 32
 
-# What a group can be asked for, by code; the last ones are between two ranks and have no common number.
+# Operations by code. The last ones are point-to-point and have no group-wide sequence number.
 OPERATIONS = (
     "other",
     "allreduce",
@@ -53,19 +53,19 @@ OPERATIONS = (
 CODES = {name: code for code, name in enumerate(OPERATIONS)}
 FIRST_PAIRED = CODES["send"]
 
-_MAGIC = 0x3167_6E69_7270_656B  # "keprng1": the layout's version is its last letter
+_MAGIC = 0x3167_6E69_7270_656B  # "keprng1"; the last character is the layout version
 _WORD_MAGIC, _WORD_WORKER, _WORD_GROUPS = 0, 1, 2
 
-_SLOTS = 128  # a power of two above KEPT_CALLS: an entry's place is one AND
+_SLOTS = 128  # a power of two above KEPT_CALLS, so that indexing is a single AND
 _MASK = _SLOTS - 1
-# An entry: generation and code, bytes, entered, ended (0: not known), number, and last its place in time.
-_ENTRY = struct.Struct("6Q")  # native: each word is one aligned store
+# An entry: generation and code, bytes, start time, end time (0 if unknown), sequence number, position.
+_ENTRY = struct.Struct("6Q")  # native layout, so that each word is one aligned store
 _ENTRY_WORDS = 6
 _ENDED_AT = 3
 _PLACE_AT = 5
 _FAILED = 1 << 63
 
-_SECTION_HEAD = struct.Struct("=16sQQQ")  # identity, size, rank in the group, label's length
+_SECTION_HEAD = struct.Struct("=16sQQQ")  # identity, size, rank in the group, label length
 _SECTION_HEAD_BYTES = 256
 assert _SECTION_HEAD.size + LABEL_BYTES <= _SECTION_HEAD_BYTES
 _SECTION_BYTES = _SECTION_HEAD_BYTES + _SLOTS * _ENTRY.size
@@ -73,10 +73,10 @@ _SECTION_BYTES = _SECTION_HEAD_BYTES + _SLOTS * _ENTRY.size
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One collective. `sequence` counts those of the group since its generation connected, from 1.
+    """One collective. `sequence` counts from 1 per group and generation.
 
-    `ended_ns` is 0 while nobody has seen its end. `peer`: the other rank (of the group) of a send or
-    receive, whose `sequence` is that of the collective before it; None for a collective.
+    `ended_ns` is 0 until completion is seen. For a send or receive, `peer` is the other rank within the group
+    and `sequence` is that of the preceding collective. For a collective, `peer` is None.
     """
 
     sequence: int
@@ -91,7 +91,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class GroupLog:
-    """What one worker knows of one group: `identity` is the same at every member; oldest call first."""
+    """One worker's calls in one group, oldest first. `identity` is the same on every member."""
 
     identity: str
     label: str
@@ -100,29 +100,29 @@ class GroupLog:
     calls: tuple[Call, ...]
 
     def entered(self, generation: int) -> int:
-        """How many collectives it has entered in that generation, or in a later one."""
+        """Return how many collectives the worker has entered in that generation."""
         counts = [call.sequence for call in self.calls if call.generation == generation]
         return max(counts, default=0)
 
 
 def ring_path(page_path: str) -> str:
-    """Where the ring of a worker lies whose page is at `page_path`."""
+    """Return the path of the flight recorder that belongs to a worker's segment."""
     return os.path.splitext(page_path)[0] + ".ring"
 
 
 def group_label(ranks: Sequence[int], ordinal: int) -> str:
-    """A group for people: "0-1-2-3", a long one shortened, the second of the same ranks with "#1"."""
+    """Return a group's display name, such as "0-1-2-3". A second group with the same ranks ends in "#1"."""
     text = "-".join(map(str, ranks[:_LISTED_RANKS]))
     if len(ranks) > _LISTED_RANKS:
         text = f"{ranks[0]}-{ranks[1]}-...-{ranks[-1]} ({len(ranks)} ranks)"
     return f"{text}#{ordinal}" if ordinal else text
 
 
-# ---- the worker's side ----------------------------------------------------------------------------
+# ---- writing ----
 
 
 class GroupRing:
-    """The ring of one group. `enter` and the marks take well under a microsecond; nothing is checked."""
+    """The ring buffer of one group. Recording takes well under a microsecond and validates nothing."""
 
     __slots__ = ("_buffer", "_entries_at", "_generation", "_place", "_section_at", "_sequence", "_words")
 
@@ -136,7 +136,7 @@ class GroupRing:
         self._generation = 0
 
     def begin(self, generation: int, key: str, label: str, size: int, group_rank: int) -> None:
-        """The group is connected for a generation: numbers start again, older entries stay."""
+        """Start a new generation. Sequence numbers restart and older entries are kept."""
         text = label.encode("utf-8", "replace")[:LABEL_BYTES]
         identity = hashlib.blake2b(key.encode(), digest_size=16).digest()
         head = _SECTION_HEAD.pack(identity, size, group_rank, len(text))
@@ -147,7 +147,7 @@ class GroupRing:
         self._generation = generation << 32
 
     def enter(self, code: int, byte_count: int, peer: int = 0) -> int:
-        """A collective begins. Returns the place of its entry, for `ended` and `failed`."""
+        """Record the start of a collective and return its position, for `ended` and `failed`."""
         self._place = place = self._place + 1
         if code < FIRST_PAIRED:
             self._sequence += 1
@@ -167,20 +167,20 @@ class GroupRing:
         return place
 
     def ended(self, place: int) -> None:
-        """It has ended well."""
+        """Record that a collective succeeded."""
         at = (self._entries_at >> 3) + (place & _MASK) * _ENTRY_WORDS
         if self._words[at + _PLACE_AT] == place:
             self._words[at + _ENDED_AT] = time.monotonic_ns()
 
     def failed(self, place: int) -> None:
-        """It has ended in an error: a peer or its connection is gone."""
+        """Record that a collective failed, for example because a peer disconnected."""
         at = (self._entries_at >> 3) + (place & _MASK) * _ENTRY_WORDS
         if self._words[at + _PLACE_AT] == place:
             self._words[at + _ENDED_AT] = time.monotonic_ns() | _FAILED
 
 
 class Ring:
-    """The file. `create` is the worker's, `open` the agent's."""
+    """The flight recorder file. The worker calls `create` and the agent calls `open`."""
 
     def __init__(self, descriptor: int, size: int) -> None:
         self._descriptor = descriptor
@@ -190,12 +190,12 @@ class Ring:
 
     @classmethod
     def create(cls, path: str, worker: int) -> Ring:
-        """Make the file anew, readable by its owner only. Raises OSError."""
+        """Create or truncate the file, readable only by its owner. Raises OSError."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             size = mmap.PAGESIZE + MAX_GROUPS * _SECTION_BYTES
             os.ftruncate(descriptor, size)
-            os.posix_fallocate(descriptor, 0, mmap.PAGESIZE)  # a full file system: an error, no SIGBUS later
+            os.posix_fallocate(descriptor, 0, mmap.PAGESIZE)  # if full, fail now instead of with SIGBUS later
             ring = cls(descriptor, size)
         except BaseException:
             os.close(descriptor)
@@ -206,20 +206,20 @@ class Ring:
 
     @classmethod
     def open(cls, path: str) -> Ring:
-        """Map an existing ring. Raises OSError, and WireError when the file is none of this version."""
+        """Map an existing file. Raises OSError, or WireError if its format or version is wrong."""
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(descriptor).st_size
             magic = os.pread(descriptor, 8, 0)
             if size != mmap.PAGESIZE + MAX_GROUPS * _SECTION_BYTES or magic != struct.pack("=Q", _MAGIC):
-                raise WireError(f"{path}: not a ring of this version of Keepstep")
+                raise WireError(f"{path}: not a flight recorder of this version of Keepstep")
             return cls(descriptor, size)
         except BaseException:
             os.close(descriptor)
             raise
 
     def add_group(self) -> GroupRing | None:
-        """Room for one group more; None when there is none left (it then goes unrecorded)."""
+        """Allocate a ring buffer for a group. Return None if there is no room, leaving the group unrecorded."""
         number = self._words[_WORD_GROUPS]
         if number >= MAX_GROUPS:
             return None
@@ -232,12 +232,12 @@ class Ring:
         return GroupRing(self._bytes, self._words, at)
 
     def copy(self) -> bytes:
-        """Everything as it stands now: one copy of memory. `read` makes sense of it, later."""
+        """Return a raw snapshot, which `read` can parse later."""
         groups = min(self._words[_WORD_GROUPS], MAX_GROUPS)
         return bytes(self._bytes[: mmap.PAGESIZE + groups * _SECTION_BYTES])
 
     def close(self) -> None:
-        """Unmap. Rings of groups that still write keep the memory until they are gone."""
+        """Unmap the file. Groups that are still recording keep the memory mapped until they are released."""
         if self._descriptor < 0:
             return
         os.close(self._descriptor)
@@ -250,20 +250,20 @@ class Ring:
             pass
 
 
-# ---- the reader's side ----------------------------------------------------------------------------
+# ---- reading ----
 
 
 def read(copied: bytes) -> list[GroupLog]:
-    """The groups in a copy of a ring, with their last KEPT_CALLS calls. Rubbish gives fewer, never an error."""
+    """Parse a snapshot into groups with their last KEPT_CALLS calls. Corrupt data never raises."""
     sections = (len(copied) - mmap.PAGESIZE) // _SECTION_BYTES
     logs = [_read_section(copied, mmap.PAGESIZE + n * _SECTION_BYTES) for n in range(max(0, sections))]
-    return [log for log in logs if log.size]  # without a size: made, and never connected
+    return [log for log in logs if log.size]  # size 0: allocated but never connected
 
 
 def waited_ns(copied: bytes, now_ns: int) -> int:
-    """How long the newest call of any group has lasted: until now, if its end is not known, or until it failed.
+    """Return how long the latest call in any group has been running, or how long it ran before it failed.
 
-    0 when it has ended well, or when there was none.
+    Returns 0 if it succeeded or there is none.
     """
     newest, ended = 0, 0
     for at in range(mmap.PAGESIZE + _SECTION_HEAD_BYTES, len(copied), _SECTION_BYTES):

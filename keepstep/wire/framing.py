@@ -1,7 +1,6 @@
-"""Messages on a byte stream: a 4-byte big-endian length, then the payload. Blocking and asyncio forms.
+"""Length-prefixed frames (4 bytes, big-endian) over blocking sockets and asyncio streams.
 
-It does not know what a payload means. A peer that announces too much, or stops in mid-frame, is a
-WireError; a peer that closes between two frames is simply gone (None).
+An oversized or truncated frame raises WireError. A connection that closes between frames yields None.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _HEADER = struct.Struct(">I")
 
 
 def frame(payload: bytes) -> bytes:
-    """The payload with its length before it. Raises WireError when it is larger than MAX_FRAME_BYTES."""
+    """Prefix the payload with its length. Raises WireError if it exceeds MAX_FRAME_BYTES."""
     if len(payload) > MAX_FRAME_BYTES:
         raise WireError(f"message of {len(payload)} bytes is larger than the limit of {MAX_FRAME_BYTES}")
     return _HEADER.pack(len(payload)) + payload
@@ -34,12 +33,14 @@ def _payload_length(header: bytes) -> int:
 
 
 def send_frame(sock: socket.socket, payload: bytes) -> None:
-    """Send one frame whole. Raises WireError (too large) or OSError (TimeoutError: the stream is unusable)."""
+    """Send one frame. Raises WireError if it is too large, or OSError. After a timeout the stream is
+    unusable.
+    """
     sock.sendall(frame(payload))
 
 
 def recv_frame(sock: socket.socket) -> bytes | None:
-    """The next frame, None at the end of the stream. Raises WireError, or OSError as the socket does."""
+    """Return the next frame, or None at the end of the stream. Raises WireError or OSError."""
     header = _recv_exactly(sock, _HEADER.size, at_boundary=True)
     if header is None:
         return None
@@ -63,13 +64,13 @@ def _recv_exactly(sock: socket.socket, count: int, *, at_boundary: bool) -> byte
 
 
 async def write_frame(writer: asyncio.StreamWriter, payload: bytes) -> None:
-    """Queue one frame and wait until the peer keeps up. Raises WireError (too large) or OSError."""
+    """Write one frame and wait for the buffer to drain. Raises WireError if it is too large, or OSError."""
     writer.write(frame(payload))
     await writer.drain()
 
 
 async def read_frame(reader: asyncio.StreamReader) -> bytes | None:
-    """The next frame, None at the end of the stream. Raises WireError, or OSError as the stream does."""
+    """Return the next frame, or None at the end of the stream. Raises WireError or OSError."""
     try:
         header = await reader.readexactly(_HEADER.size)
     except asyncio.IncompleteReadError as error:

@@ -1,6 +1,6 @@
-"""What workers, agents and the controller say to each other beyond the core's events and actions.
+"""Messages between workers, agents and the controller, other than the core's events and actions.
 
-Values only: who says what, and when. How a message becomes bytes is `keepstep.wire.codec`'s affair.
+`keepstep.wire.codec` encodes them. Field names and values are part of the wire format.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Any, Literal
 from keepstep.core import events
 
 PROTOCOL_VERSION = 13
-WHOLE = "whole"  # of a journal: see Fetch
+WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 
-# Of what a worker says, the newest of each of these kinds is told again when a connection was lost: worker to
-# agent, and agent to controller. Whether the one before had arrived cannot be known, so all may be heard twice.
+# After a reconnect, the latest event of each of these types is resent, both from worker to agent and from
+# agent to controller. Receivers must tolerate duplicates.
 TOLD_AGAIN = (
     events.FailureReported,
     events.FingerprintTaken,
@@ -36,13 +36,15 @@ TOLD_AGAIN = (
     events.WorkerIdle,
 )
 
-# ---- a worker's connection to its agent -----------------------------------------------------------
+# ---- worker and agent ----
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """A worker's first message on each of its connections. `role`: one control, any number of stores, and a pulse on
-    which nothing is said: it ends when the process begins to end.
+    """A worker's first message on each connection.
+
+    A worker has one "control" connection, any number of "store" connections and one "pulse" connection. The
+    last is the liveness socket, which carries no data and closes when the process starts to exit.
     """
 
     version: int
@@ -54,10 +56,12 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """The agent's answer to a control Hello. `advertise`: the address that this node's groups bind to.
+    """The agent's reply to a control Hello.
 
-    `record_ack_s`: how long a gate waits for another node to say that it keeps the record.
-    `mode` "observe": a failure of a collective is the script's to see, as without Keepstep.
+    Attributes:
+        advertise: The address that this node's process groups bind to.
+        record_ack_s: How long the commit barrier waits for the backup node to acknowledge a state record.
+        mode: With "observe", collective failures reach the script as they would without Keepstep.
     """
 
     job: str
@@ -75,24 +79,26 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fenced:
-    """Not welcome (any more): leave, and do not come back under this id."""
+    """Rejects a worker, which must exit and not reconnect under this ID."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExitReasonReceived:
-    """Agent to worker: why you end is on its way to the controller. Your end itself comes after it."""
+    """Agent to worker: the exit reason is queued for the controller and will arrive before the exit itself."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DumpStacks:
-    """Agent to worker: write the Python stacks of all threads into the file that KEEPSTEP_STACKS names."""
+    """Agent to worker: write the Python stacks of all threads to the file named by KEEPSTEP_STACKS."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayLogStored:
-    """What a rank heard from its peers during setup, kept by the agent for whoever takes the rank. `whole`: and in its first steps."""
+    """A rank's replay log of setup collectives, for its replacement. If `whole`, it covers the first steps
+    too.
+    """
 
     worker: int
     rank: int
@@ -102,8 +108,10 @@ class ReplayLogStored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetch:
-    """A worker asks for a rank's record (the one that fits `lineage`) or for its setup journal (WHOLE in place of a lineage:
-    for none without its first steps)."""
+    """A worker's request for a rank's state record with this `lineage`, or for its replay log ("journal").
+
+    For a replay log, `lineage=WHOLE` accepts only one that includes the first steps.
+    """
 
     request: int
     what: Literal["record", "journal"]
@@ -113,23 +121,23 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetched:
-    """The answer to Fetch. `data` is None when there is none; `detail` then says why."""
+    """The reply to Fetch. If nothing was found, `data` is None and `detail` says why."""
 
     request: int
     data: bytes | None
     detail: str = ""
-    holder: str = ""  # peer address of the agent that has the record, and so its chunks
+    holder: str = ""  # peer address of the agent that has the record and its chunks
 
 
-# ---- a generation's store, spoken on a worker's second connection ---------------------------------
+# ---- store connections ----
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreRequest:
-    """One operation on the store. `get`, `wait` and `gather` are answered when the keys exist, or at the timeout.
+    """One store operation. `get`, `wait` and `gather` block until the keys exist or the timeout expires.
 
-    `gather`: the values of the key followed by 0, 1, ... `amount` - 1, as `keepstep.wire.store_batch` packs them. They
-    are written once.
+    `gather` returns the values of the key suffixed with 0 to `amount` - 1, packed by
+    `keepstep.wire.store_batch`. Each of those keys must be written only once.
     """
 
     request: int
@@ -143,9 +151,9 @@ class StoreRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreReply:
-    """The answer to StoreRequest. Not `ok`: `detail` is "timeout" or says what was wrong.
+    """The reply to StoreRequest. If not `ok`, `detail` is "timeout" or describes the error.
 
-    `number` of a `gather` that came too late: the first part that is missing.
+    For a `gather` that timed out, `number` is the first missing part.
     """
 
     request: int
@@ -155,16 +163,17 @@ class StoreReply:
     detail: str = ""
 
 
-# ---- connections to the agent of another node ------------------------------------------------------
+# ---- connections to another node's agent ----
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerHello:
-    """Who connects to another node's agent, and for what; it travels inside `keepstep.wire.auth`.
+    """The first message to another node's agent, wrapped in the handshake of `keepstep.wire.auth`.
 
-    `role`: "store" (a worker's generation store), "keep" (a worker's records), "agent" (questions between
-    agents). `worker`: -1 for an agent. `to`: the listener's address as the caller was told it: a listener
-    that is called by another address is being spoken for by a stranger.
+    Attributes:
+        to: The address that the caller dialled. A mismatch means that the connection is being relayed.
+        role: "store" for store access, "keep" for state backups, or "agent" for requests between agents.
+        worker: The calling worker, or -1 for an agent.
     """
 
     version: int
@@ -176,16 +185,16 @@ class PeerHello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerWelcome:
-    """The listener's answer to a PeerHello that may stay; `Fenced` is the answer to one that may not."""
+    """The reply to an accepted PeerHello. A rejected one gets `Fenced`."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerFetch:
-    """An agent asks another for the best record (or the journal) of a rank that lies there.
+    """An agent's request for another node's best state record, or replay log ("journal"), of a rank.
 
-    `fresh_since`: the generation with which this world began; what is older belongs to another world.
+    `fresh_since` is the generation of the last full restart. Anything older is obsolete.
     """
 
     what: Literal["record", "journal"]
@@ -196,10 +205,10 @@ class PeerFetch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerFetched:
-    """The answer to PeerFetch; `data` is None when nothing fits, `steps` are then those that lie there.
+    """The reply to PeerFetch. If nothing matches, `data` is None and `steps` lists the stored steps.
 
-    `kind`, `step`, `worker`: which record, and whose. `played`: the newest generation in which that worker
-    is known to have played the rank. `final`: no better record of that worker can lie anywhere.
+    `kind`, `step` and `worker` identify the record. `played` is the latest generation in which that worker is
+    known to have run the rank. `final` means that no node can have a better record from that worker.
     """
 
     data: bytes | None
@@ -213,7 +222,7 @@ class PeerFetched:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerReplayLog:
-    """An agent hands a rank's setup journal to the agent that keeps its records."""
+    """A rank's replay log, sent by an agent to its backup node."""
 
     rank: int
     fresh_since: int
@@ -221,18 +230,21 @@ class PeerReplayLog:
     whole: bool = False
 
 
-# ---- an agent's connection to the controller ------------------------------------------------------
+# ---- agent and controller ----
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentHello:
-    """An agent's first message. `workers`: those of its workers that are still alive (reconnection); `pids`:
-    the processes of those that have spoken.
+    """An agent's first message to the controller.
 
-    `exited`: status of those that ended while the controller was away; `finished`: those whose page says
-    that they passed the last gate. `labels`: what placement goes by ("rack", "zone", ...). `peer`: where
-    this agent listens for the workers and agents of other nodes, "HOST:PORT" ("[HOST]:PORT" for IPv6). `fills`: the
-    run of each fill job of whose end it has told, or will tell, on this connection.
+    Attributes:
+        workers: The workers that are still alive, when reconnecting.
+        exited: The status of each worker that exited while the controller was unreachable.
+        finished: The exited workers that passed the final commit barrier.
+        labels: Placement labels such as "rack" and "zone".
+        peer: The agent's address for other nodes, as "HOST:PORT" ("[HOST]:PORT" for IPv6).
+        fills: The run of each backfill job whose exit has been or will be reported on this connection.
+        pids: The PID of each live worker that has sent Hello.
     """
 
     version: int
@@ -252,19 +264,22 @@ class AgentHello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSpec:
-    """All that an agent needs to start workers of the job.
+    """Everything that an agent needs to start the job's workers.
 
-    `launch`: "script" (a Python file), "module" (python -m) or "program" (run as it is).
-    `fill_grace_s`: between SIGTERM and SIGKILL of a fill job whose slot is needed.
-    `tee`, `redirects`: torchrun's `-t` and `-r` values ("0".."3", or "0:1,1:3" per slot).
-    `ranks_per_node`: as the job was asked for, wherever a rank is played later; 0: all on one node.
-    `env`: set in each worker on top of the agent's own environment.
-    `replica_check_steps`: all replicated state is compared within this many steps; 0 turns that off.
-    `timeouts`: seconds by name, replacing the defaults in `keepstep.core.timeouts`.
-    `state_transport`: how GPU state is copied between workers.
-    `hang_timeout_s`: see `VitalsConfig`.
-    `preload`: modules, separated by commas, that a node imports once; its workers are forked from there.
-    `judged_above`: kind of a health reading -> the value beyond which the policy judges it, though its source calls it fine.
+    Attributes:
+        ranks_per_node: As requested at launch, even if ranks move later. 0 puts all ranks on one node.
+        launch: "script" (a Python file), "module" (python -m) or "program" (run directly).
+        replica_check_steps: All replicated state is compared within this many steps. 0 disables the check.
+        timeouts: Seconds by name, overriding the defaults in `keepstep.core.timeouts`.
+        state_transport: How GPU state is copied between workers.
+        hang_timeout_s: See `VitalsConfig`.
+        fill_grace_s: The delay between SIGTERM and SIGKILL when a backfill job is preempted.
+        tee: torchrun's `-t` value ("0" to "3", or per slot as in "0:1,1:3").
+        redirects: torchrun's `-r` value, in the same format.
+        preload: Comma-separated modules that each node imports once before forking its workers.
+        env: Variables added to the agent's environment for each worker.
+        judged_above: For each kind of health reading, the value above which the policy evaluates it even if
+            its source reports it as normal.
     """
 
     job: str
@@ -293,9 +308,9 @@ class JobSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentWelcome:
-    """The controller's answer to AgentHello, and what all are told when they have become many.
+    """The controller's reply to AgentHello, sent again with longer intervals as the cluster grows.
 
-    `heartbeat_s`: how often the agent says that it is there; `progress_s`: how often, at most, how far its workers are.
+    `heartbeat_s` is the heartbeat interval and `progress_s` the minimum interval between progress reports.
     """
 
     job: str
@@ -307,9 +322,10 @@ class AgentWelcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnnounceChange:
-    """An Announce, seen from generation `base`. `ranks`: rank -> worker, where it is another one.
+    """An Announce encoded as a delta against generation `base`.
 
-    `peers`, `keepers`: what is new or different; `*_gone`: the nodes that are named no more.
+    `ranks` maps each changed rank to its worker. `peers` and `keepers` (backup nodes) hold new or changed
+    entries, and `*_gone` the removed ones.
     """
 
     base: int
@@ -328,10 +344,10 @@ class AnnounceChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ask:
-    """The controller asks an agent for something that people want to see; nothing depends on it.
+    """An RPC from the controller to an agent.
 
-    `what` names one of the agent's questions (`keepstep.agent.control.rpc`), `about` its arguments. Request 0 is one
-    that nobody waits for: what the agent does for an answer is wanted, the answer is not sent.
+    `what` names a handler (`keepstep.agent.control.rpc`) and `about` holds its arguments. If `request` is 0,
+    the handler runs but no reply is sent.
     """
 
     request: int
@@ -341,7 +357,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """The agent's answer to Ask. Not `ok`: `detail` says why in one line."""
+    """The reply to Ask. If not `ok`, `detail` holds a one-line reason."""
 
     request: int
     ok: bool
@@ -351,9 +367,9 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stop:
-    """End every worker of the node and leave. `hard`: by SIGKILL, without asking first.
+    """Tells an agent to stop its workers and exit. `hard` sends SIGKILL without a grace period.
 
-    `exit_code` and `reason`: how the job has ended, for whoever started the agent.
+    `exit_code` and `reason` describe how the job ended, for the agent's caller.
     """
 
     hard: bool

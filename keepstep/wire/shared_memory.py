@@ -1,7 +1,8 @@
-"""One worker's shared-memory page: counters and records that outlive the worker's process.
+"""A worker's shared-memory segment, with counters and state records that outlive its process.
 
-The worker writes, its agent reads; neither ever waits for the other. The file lies in shared memory, so
-SIGKILL and SIGSTOP leave every finished write readable. What the numbers mean is decided elsewhere.
+The worker writes and its agent reads, without locking. Every completed write stays readable after SIGKILL or
+SIGSTOP. A state record of kind "start" is taken at the start of a step, and one of kind "gate" at its commit
+barrier.
 """
 
 from __future__ import annotations
@@ -19,35 +20,36 @@ from types import TracebackType
 from keepstep.core.timeouts import Workload
 from keepstep.errors import WireError
 
-DEFAULT_RECORD_BYTES, MOST_RECORD_BYTES = 4 << 20, 8 << 20  # it must fit, as base64, into one message
+DEFAULT_RECORD_BYTES, MOST_RECORD_BYTES = 4 << 20, 8 << 20  # must fit into one message as base64
 
-# start(T), gate(T), start(T+1) and gate(T+1) can all still be wanted; the fifth slot is the one being
-# written, so that a death in the middle of a write costs none of the four.
+# Recovery may need any of start(T), gate(T), start(T+1) and gate(T+1). Writes go to a fifth slot, so that a
+# crash during a write loses none of the four.
 KEPT_RECORDS = 4
 _SLOTS = KEPT_RECORDS + 1
 
-_MAGIC = 0x3267_6170_7065_656B  # "keeppag2": the layout's version is its last letter
+_MAGIC = 0x3267_6170_7065_656B  # "keeppag2"; the last character is the layout version
 _ALIGN = mmap.PAGESIZE
-_SLOTS_AT = _ALIGN  # the file's first page holds the head and the counters
+_SLOTS_AT = _ALIGN  # the first memory page holds the header and the counters
 _GROWTH_BYTES = 64 << 10
 
-# 8-byte words of the head. Every counter is one word, written by one aligned store: never seen half-way.
+# Indices of the header's 8-byte words. Each counter is written by one aligned store, so reads are never torn.
 _WORD_MAGIC, _WORD_WORKER, _WORD_RECORD_BYTES = 0, 1, 2
 _WORD_STEP, _WORD_PUBLISHED, _WORD_GENERATION, _WORD_COLLECTIVES, _WORD_PHASE, _WORD_SINCE = range(8, 14)
 _WORD_EXIT, _WORD_FINISHED = 14, 15
 _NO_EXIT = 0xFFFF_FFFF_FFFF_FFFF
-# The low half of its word: what a C library's `putw` writes at a process's very end fits in there.
+# The low half of the exit word, which the C library's `putw` can write during process exit.
 EXIT_STATUS_AT = 8 * _WORD_EXIT + (0 if sys.byteorder == "little" else 4)
-# Two words that the ranks of one node pass their gate with (keepstep.trainer.distributed.barriers).
+# Two words for the node-local commit barrier (keepstep.trainer.distributed.barriers).
 GATE_WORDS = (16, 17)
 _WORD_LOOP_EXIT = 23
-# Sums for people to look at: steps and their ns, gates and their ns, bytes of the last record.
+# Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
-# A ring: how long this rank itself computed in each of its newest steps, in ns; 0: not known yet.
+# A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
-# A slot: one word (the sequence number, 0 while invalid), this head, the CRC of payload and head, the payload.
+# Slot layout: the sequence number (one word, 0 while invalid), this header, the CRC of payload and header,
+# the payload.
 _SLOT_HEAD = struct.Struct("<QQBB16sI")  # sequence again, step, kind, has a lineage, lineage, payload length
 _SLOT_CRC = struct.Struct("<I")
 _HEAD_AT = 8
@@ -59,7 +61,7 @@ _KINDS = ("start", "gate")
 
 
 class Phase(enum.IntEnum):
-    """Where the worker's main thread is."""
+    """The phase of the worker's main thread. GATE is the commit barrier and PARKED means idle."""
 
     SETUP = 0
     STEP = 1
@@ -75,7 +77,7 @@ class Phase(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One whole record. `sequence` grows with every write; `lineage` is 32 hex digits or empty."""
+    """A complete state record. `sequence` increases with every write; `lineage` is 32 hex digits or empty."""
 
     kind: str
     step: int
@@ -86,7 +88,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Sums:
-    """What a worker has spent so far, for people to look at."""
+    """A worker's cumulative step and commit barrier timings, for metrics."""
 
     steps: int
     steps_s: float
@@ -96,28 +98,30 @@ class Sums:
 
 
 class Page:
-    """The mapped file. One process writes; any number reads. Not for two writing threads at once."""
+    """The mapped segment. It supports one writing thread in one process and any number of readers."""
 
     def __init__(self, path: str, descriptor: int, size: int) -> None:
         self.path = path
         self._descriptor = descriptor
         self._map = mmap.mmap(descriptor, size)
         self._bytes = memoryview(self._map)
-        self._words = self._bytes.cast("Q")  # a word's store is one instruction; struct's is not
+        self._words = self._bytes.cast("Q")  # unlike struct, this stores a word in one instruction
         self.worker = self._words[_WORD_WORKER]
         self.record_bytes = self._words[_WORD_RECORD_BYTES]
         self._slots = _slot_offsets(self.record_bytes)
         self._reserved = [0] * _SLOTS
-        self._payloads: list[bytes | None] = [None] * _SLOTS  # those that stand in the slots, written by us
+        self._payloads: list[bytes | None] = [
+            None
+        ] * _SLOTS  # the payload that this process wrote to each slot
         self._summed: tuple[bytes, int] = (b"", 0)  # a payload and its CRC
         self._kept: dict[tuple[str, int, str], int] | None = None  # key -> slot, oldest first
         self._sequence = 0
 
     @classmethod
     def create(cls, path: str, worker: int, record_bytes: int = DEFAULT_RECORD_BYTES) -> Page:
-        """Make the file, readable by its owner only; memory is taken as it is used.
+        """Create the file, readable only by its owner. Memory is allocated as it is used.
 
-        Raises FileExistsError, and ValueError when `record_bytes` is not positive.
+        Raises FileExistsError, or ValueError if `record_bytes` is not positive.
         """
         if record_bytes <= 0:
             raise ValueError(f"record_bytes must be positive, not {record_bytes}")
@@ -125,11 +129,13 @@ class Page:
         try:
             size = _file_bytes(record_bytes)
             os.ftruncate(descriptor, size)
-            os.posix_fallocate(descriptor, 0, _SLOTS_AT)  # a full file system: an error here, no SIGBUS later
+            os.posix_fallocate(descriptor, 0, _SLOTS_AT)  # if full, fail now instead of with SIGBUS later
             head = struct.pack("=QQ", worker, record_bytes)
             os.pwrite(descriptor, head, 8 * _WORD_WORKER)
             os.pwrite(descriptor, struct.pack("=Q", _NO_EXIT), 8 * _WORD_EXIT)
-            os.pwrite(descriptor, struct.pack("=Q", _MAGIC), 8 * _WORD_MAGIC)  # last: now it is a page
+            os.pwrite(
+                descriptor, struct.pack("=Q", _MAGIC), 8 * _WORD_MAGIC
+            )  # written last: marks the file as valid
             return cls(path, descriptor, size)
         except BaseException:
             os.close(descriptor)
@@ -138,25 +144,28 @@ class Page:
 
     @classmethod
     def open(cls, path: str) -> Page:
-        """Map an existing page. Raises OSError, and WireError when the file is no page of this version."""
+        """Map an existing segment. Raises OSError, or WireError if its format or version is wrong."""
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(descriptor).st_size
             head = os.pread(descriptor, 24, 0)
             if len(head) < 24:
-                raise WireError(f"{path}: {size} bytes are too few for a page")
+                raise WireError(f"{path}: {size} bytes are too few for a shared-memory segment")
             magic, _, record_bytes = struct.unpack("=QQQ", head)
             if magic != _MAGIC:
-                raise WireError(f"{path}: not a page of this version of Keepstep")
+                raise WireError(f"{path}: not a shared-memory segment of this version of Keepstep")
             if size != _file_bytes(record_bytes):
-                raise WireError(f"{path}: {size} bytes, but records of {record_bytes} bytes were announced")
+                raise WireError(
+                    f"{path}: the size of {size} bytes does not match the record limit of {record_bytes} "
+                    "bytes"
+                )
             return cls(path, descriptor, size)
         except BaseException:
             os.close(descriptor)
             raise
 
     def close(self) -> None:
-        """Unmap. The file stays; whoever made it removes it."""
+        """Unmap the segment. Its creator is responsible for removing the file."""
         if self._descriptor < 0:
             return
         self._words.release()
@@ -195,7 +204,7 @@ class Page:
 
     @property
     def generation(self) -> int:
-        """The generation that the worker lives in."""
+        """The worker's current generation."""
         return self._words[_WORD_GENERATION]
 
     @generation.setter
@@ -213,7 +222,7 @@ class Page:
 
     @property
     def phase(self) -> Phase:
-        """Where the worker's main thread is."""
+        """The phase of the worker's main thread."""
         return Phase(self._words[_WORD_PHASE])
 
     @phase.setter
@@ -222,7 +231,7 @@ class Page:
 
     @property
     def phase_since_ns(self) -> int:
-        """When the phase began, on CLOCK_MONOTONIC (one clock for all processes of a machine)."""
+        """When the phase began, on CLOCK_MONOTONIC, which all processes of a machine share."""
         return self._words[_WORD_SINCE]
 
     @phase_since_ns.setter
@@ -230,32 +239,32 @@ class Page:
         self._words[_WORD_SINCE] = value
 
     def enter(self, phase: Phase) -> None:
-        """Set the phase and its beginning, now."""
+        """Enter a phase and record the current time."""
         words = self._words
         words[_WORD_SINCE] = (
             time.monotonic_ns()
-        )  # first: a reader then never sees a new phase with an old time
+        )  # written first, so that a reader never sees a new phase with an old time
         words[_WORD_PHASE] = phase
 
     def count_step(self, spent_ns: int, computed_ns: int) -> None:
-        """One more step ended, `spent_ns` after the one before; `computed_ns` of it went by without waiting."""
+        """Count a step that took `spent_ns`, of which `computed_ns` was not spent waiting."""
         words = self._words
         words[_WORD_COMPUTED + words[_WORD_STEPS_TIMED] % _COMPUTED] = computed_ns
         words[_WORD_STEPS_NS] += spent_ns
         words[_WORD_STEPS_TIMED] += 1
 
     def count_gate(self, spent_ns: int) -> None:
-        """One more gate was passed without a failure; `spent_ns`: its record and its waiting."""
+        """Count a successful commit barrier. `spent_ns` covers writing the state record and waiting."""
         words = self._words
         words[_WORD_GATES_NS] += spent_ns
         words[_WORD_GATES] += 1
 
     def count_record(self, size_bytes: int) -> None:
-        """So large was the newest record."""
+        """Set the size of the latest state record."""
         self._words[_WORD_RECORD_SIZE] = size_bytes
 
     def sums(self) -> Sums:
-        """What was counted so far."""
+        """Return the cumulative timings."""
         words = self._words
         return Sums(
             steps=words[_WORD_STEPS_TIMED],
@@ -267,7 +276,9 @@ class Page:
 
     @property
     def workload(self) -> Workload:
-        """What timeouts scale with. An assigned step time applies until this worker has timed a step."""
+        """The workload that timeouts scale with. An assigned step time applies until this worker has timed a
+        step.
+        """
         words, sums = self._words, self.sums()
         return Workload(
             step_s=sums.steps_s / sums.steps if sums.steps else words[_WORD_INHERITED_STEP_NS] / 1e9,
@@ -282,17 +293,17 @@ class Page:
         self._words[_WORD_STARTUP_NS] = int(value.startup_s * 1e9)
 
     def computed_ns(self, steps: int) -> list[int]:
-        """Of the newest steps, 100 at most, how long each was computed here."""
+        """Return the compute time of each of the latest `steps` steps, up to 100."""
         end = self._words[_WORD_STEPS_TIMED]
         return [
             self._words[_WORD_COMPUTED + n % _COMPUTED] for n in range(max(0, end - min(steps, 100)), end)
         ]
 
-    # ---- the end ------------------------------------------------------------------------------------
+    # ---- exit ----
 
     @property
     def exit_status(self) -> int | None:
-        """The status with which the process ended by itself; None when nothing was written (a signal)."""
+        """The exit status that the process wrote, or None if it wrote none, as when it is killed by a signal."""
         word = self._words[_WORD_EXIT]
         return None if word == _NO_EXIT else word & 0xFF
 
@@ -302,7 +313,7 @@ class Page:
 
     @property
     def finished_step(self) -> int | None:
-        """How many steps there were, once the worker has passed the last gate."""
+        """The total number of steps, once the worker has passed the final commit barrier."""
         return self._words[_WORD_FINISHED] - 1 if self._words[_WORD_FINISHED] else None
 
     @finished_step.setter
@@ -322,19 +333,22 @@ class Page:
     # ---- records ------------------------------------------------------------------------------------
 
     def write_record(self, kind: str, step: int, lineage: str, payload: bytes) -> None:
-        """Keep one record. It replaces its namesake (same kind, step and lineage), else the oldest of four.
+        """Store a record, replacing one with the same kind, step and lineage, or else the oldest of four.
 
-        A payload that is the same object as one written before costs neither a copy nor a sum. Raises ValueError
-        (unknown kind, malformed lineage, payload too large) and OSError (no memory left).
+        Passing the same payload object again avoids copying and checksumming it.
+
+        Raises:
+            ValueError: If the kind is unknown, the lineage is malformed or the payload is too large.
+            OSError: If shared memory is full.
         """
         if kind not in _KINDS:
-            raise ValueError(f"a record is of kind 'start' or 'gate', not {kind!r}")
+            raise ValueError(f"record kind must be 'start' or 'gate', not {kind!r}")
         if len(lineage) not in (0, 32):
-            raise ValueError(f"a lineage has 32 hex digits or none, not {lineage!r}")
+            raise ValueError(f"lineage must be 32 hex digits or empty, not {lineage!r}")
         length = len(payload)
         if length > self.record_bytes:
             raise ValueError(
-                f"a record of {length} bytes does not fit: the page takes {self.record_bytes} bytes"
+                f"a record of {length} bytes does not fit: the limit is {self.record_bytes} bytes"
             )
         kept = self._kept
         if kept is None:
@@ -372,20 +386,20 @@ class Page:
         kept[key] = slot
 
     def written_payloads(self) -> list[bytes]:
-        """The payloads of the valid records that this process wrote, without reading the page."""
+        """Return the payloads of the valid records that this process wrote, without reading the segment."""
         return [self._payloads[slot] or b"" for slot in (self._kept or {}).values()]
 
     def records(self) -> list[Record]:
-        """The whole records, newest first: at most four, one per (kind, step, lineage)."""
+        """Return the valid records, newest first. There are at most four, one per (kind, step, lineage)."""
         return [record for _, record in self._valid()]
 
     def find(self, lineage: str, step: int) -> Record | None:
-        """The record of this lineage and step; the one of kind "start" where both kinds are kept."""
+        """Return the record with this lineage and step, preferring kind "start"."""
         fitting = [record for record in self.records() if record.lineage == lineage and record.step == step]
         return min(fitting, key=lambda record: _KINDS.index(record.kind), default=None)
 
     def _survey(self) -> dict[tuple[str, int, str], int]:
-        # The first write of this process: another one may have written before (the worker before a restart).
+        # Before this process's first write, pick up the records that an earlier process may have left.
         valid = self._valid()
         self._sequence = max(self._words[base >> 3] for base in self._slots)
         return {(record.kind, record.step, record.lineage): slot for slot, record in reversed(valid)}
@@ -414,7 +428,7 @@ class Page:
         return Record(_KINDS[kind], step, lineage.hex() if has_lineage else "", payload, sequence)
 
     def _reserve(self, slot: int, length: int) -> None:
-        # Writing into a hole of a full tmpfs is a SIGBUS; asking first is an OSError.
+        # Writing to a hole in a full tmpfs raises SIGBUS. Allocating first raises OSError instead.
         wanted = min(-(-length // _GROWTH_BYTES) * _GROWTH_BYTES, self.record_bytes)
         os.posix_fallocate(self._descriptor, self._slots[slot], _PAYLOAD_AT + wanted)
         self._reserved[slot] = wanted

@@ -1,6 +1,6 @@
-"""What all members of a generation wrote, as one piece: packed once by the agent, sent to every member.
+"""Packs the store values of all ranks into one batch, which the agent builds once and sends to every rank.
 
-Members write nearly the same (addresses, votes), so the piece is small. It does not know what a part means.
+The values (addresses, votes) are nearly identical, so the batch compresses well.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ _LENGTH = struct.Struct(">I")
 
 
 def pack_parts(parts: Sequence[bytes]) -> bytes:
-    """The parts in their order, compressed."""
+    """Concatenate and compress the parts."""
     return zlib.compress(b"".join(_LENGTH.pack(len(part)) + part for part in parts), 1)
 
 
 def unpack_parts(data: bytes) -> tuple[bytes, ...]:
-    """The parts again. Raises WireError when `data` is no such piece."""
+    """Decode the result of `pack_parts`. Raises WireError if it is malformed."""
     reader = zlib.decompressobj()
     try:
         plain = reader.decompress(data, MAX_PARTS_BYTES)
     except zlib.error as error:
-        raise WireError(f"the members' parts cannot be unpacked: {error}") from None
+        raise WireError(f"cannot decompress the batch of store values: {error}") from None
     parts, at = [], 0
     while reader.eof and at + _LENGTH.size <= len(plain):
         begin = at + _LENGTH.size
         at = begin + _LENGTH.unpack_from(plain, at)[0]
         parts.append(plain[begin:at])
     if not reader.eof or at != len(plain):
-        raise WireError("the members' parts are not whole")
+        raise WireError("the batch of store values is truncated")
     return tuple(parts)

@@ -1,7 +1,7 @@
-"""Moments on the way between machines, whose monotonic clocks have nothing in common: sent as ages.
+"""Converts timestamps to and from ages, since monotonic clocks are not comparable across machines.
 
-A moment of the sender's clock leaves as minus the seconds that have passed since; the receiver counts them
-back from its own now. What the way takes (milliseconds) is lost.
+The sender writes a timestamp as a negative offset from its current time, and the receiver adds its own
+current time. The network delay (milliseconds) is ignored.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ _MOMENT = "first_evidence_s"
 
 
 def aged(message: Any, now_s: float) -> Any:
-    """The message as it is sent, `now_s` on the sender's clock."""
+    """Return the message with its timestamp made relative to the sender's `now_s`."""
     moment = getattr(message, _MOMENT, None)
     return message if moment is None else dataclasses.replace(message, **{_MOMENT: min(0.0, moment - now_s)})
 
 
 def placed(message: Any, now_s: float) -> Any:
-    """The message as the receiver reads it, `now_s` on its own clock. A moment to come is now."""
+    """Return the message with its timestamp on the receiver's clock. Future times are clamped to `now_s`."""
     age = getattr(message, _MOMENT, None)
     return message if age is None else dataclasses.replace(message, **{_MOMENT: now_s + min(0.0, age)})

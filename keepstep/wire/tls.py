@@ -1,7 +1,7 @@
-"""Mutual TLS from the user's three files: contexts for both ends, and what went wrong, in one line.
+"""Mutual TLS contexts built from the user's certificate files, and one-line explanations of TLS errors.
 
-Both ends show a certificate of the same authority. A controller is named by its user, so its name is checked;
-nodes are known by address and token, so between them the authority alone counts. It opens no socket.
+Both ends present a certificate from the same authority. The controller's host name is verified because the
+user supplies it. Nodes are identified by address and token, so only the authority is checked between them.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from dataclasses import dataclass
 
 from keepstep.errors import UsageError
 
-# OpenSSL's numbers (X509_V_ERR_*) for what is wrong with the certificate that a peer shows.
+# OpenSSL's verification error codes (X509_V_ERR_*) for a peer's certificate.
 _NOT_YET_VALID, _EXPIRED = 9, 10
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 _OTHER_NAME = (62, 63, 64)
 
-# Reasons by which the other end ends a handshake; TLS 1.3 tells a client only with its first answer.
+# Reasons for which the peer aborts a handshake. With TLS 1.3, a client sees them only on its first read.
 _ALERTS = {
     "TLSV1_ALERT_UNKNOWN_CA": "does not accept our certificate: another authority signed it",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "does not accept our certificate: it has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "does not accept our certificate",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "does not accept our certificate",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "wants a certificate: give --tls-cert, --tls-key and --tls-ca",
-    "WRONG_VERSION_NUMBER": "does not speak TLS: start it with --tls-cert, --tls-key and --tls-ca too",
-    "HTTP_REQUEST": "does not speak TLS: start it with --tls-cert, --tls-key and --tls-ca too",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate: pass --tls-cert, --tls-key and --tls-ca",
+    "WRONG_VERSION_NUMBER": "does not use TLS: start it with --tls-cert, --tls-key and --tls-ca too",
+    "HTTP_REQUEST": "does not use TLS: start it with --tls-cert, --tls-key and --tls-ca too",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """Paths of PEM files: this end's certificate (with its chain), its key, the authority's certificate."""
+    """Paths of the PEM files with this end's certificate chain, its key and the authority's certificate."""
 
     cert: str
     key: str
@@ -42,27 +42,27 @@ class TlsFiles:
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> TlsFiles | None:
-        """What an agent told its worker; None when connections are plain."""
+        """Read the paths that the agent passed to this worker, or return None if TLS is disabled."""
         found = [
             environ.get(name, "") for name in ("KEEPSTEP_TLS_CERT", "KEEPSTEP_TLS_KEY", "KEEPSTEP_TLS_CA")
         ]
         return cls(cert=found[0], key=found[1], ca=found[2]) if all(found) else None
 
     def environment(self) -> dict[str, str]:
-        """The same as variables, for workers."""
+        """Return the paths as environment variables for workers."""
         return {"KEEPSTEP_TLS_CERT": self.cert, "KEEPSTEP_TLS_KEY": self.key, "KEEPSTEP_TLS_CA": self.ca}
 
     def server(self) -> ssl.SSLContext:
-        """For a listener: whoever connects must show a certificate. Raises UsageError."""
+        """Return a server context that requires client certificates. Raises UsageError."""
         return _context(self, ssl.PROTOCOL_TLS_SERVER, False)
 
     def client(self, *, by_name: bool = False) -> ssl.SSLContext:
-        """For a connection. `by_name`: the other end's certificate must be for the host. Raises UsageError."""
+        """Return a client context. `by_name` also verifies the server's host name. Raises UsageError."""
         return _context(self, ssl.PROTOCOL_TLS_CLIENT, by_name)
 
 
 def check_files(files: TlsFiles) -> None:
-    """Shake hands with ourselves: what is wrong with our own certificate is best said here. Raises UsageError."""
+    """Validate the files with an in-memory handshake, so that errors are reported locally. Raises UsageError."""
     here, there = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = files.client().wrap_bio(here, there)
     server = files.server().wrap_bio(there, here, server_side=True)
@@ -83,7 +83,7 @@ def check_files(files: TlsFiles) -> None:
         raise UsageError(f"--tls-cert {files.cert} cannot be used: {error.reason or error}") from None
 
 
-# Files are read once per process: a rotated certificate counts from the next start on.
+# Files are read once per process, so a rotated certificate takes effect after a restart.
 @functools.lru_cache(maxsize=16)
 def _context(files: TlsFiles, protocol: int, by_name: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
@@ -99,9 +99,9 @@ def _context(files: TlsFiles, protocol: int, by_name: bool) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cafile=files.ca)
     except ssl.SSLError:
-        raise UsageError(f"--tls-ca {files.ca} holds no certificate in PEM form") from None
+        raise UsageError(f"--tls-ca {files.ca} contains no certificate in PEM form") from None
     try:
-        # An encrypted key must not ask on somebody's terminal.
+        # An encrypted key must not trigger a password prompt.
         context.load_cert_chain(files.cert, files.key, password=lambda: b"")
     except ssl.SSLError as error:
         wrong = {
@@ -114,10 +114,10 @@ def _context(files: TlsFiles, protocol: int, by_name: bool) -> ssl.SSLContext:
 
 
 def await_objection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
-    """Give the other end time to object to our certificate, where it is not the one who speaks first.
+    """Wait briefly for the server to reject our certificate, in protocols where the client writes first.
 
-    In TLS 1.3 a client's handshake ends before its certificate was looked at; what it writes then may turn
-    the objection into a mere reset. Raises OSError (see `explain`) when it comes.
+    In TLS 1.3 the client's handshake completes before its certificate is verified, and writing immediately
+    can turn the alert into a plain connection reset. Raises OSError (see `explain`) on rejection.
     """
     before_s = sock.gettimeout()
     sock.settimeout(wait_s)
@@ -129,7 +129,7 @@ def await_objection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
 
 
 def explain(error: OSError, whom: str) -> str | None:
-    """Why a TLS connection to `whom` came to nothing, in one line; None when TLS is not the cause."""
+    """Return a one-line reason for a failed TLS connection to `peer`, or None if TLS is not the cause."""
     if isinstance(error, ssl.SSLCertVerificationError):
         code = error.verify_code
         if code == _EXPIRED:
@@ -140,8 +140,8 @@ def explain(error: OSError, whom: str) -> str | None:
             return f"the certificate of {whom} is not signed by the authority in --tls-ca"
         if code in _OTHER_NAME or "ostname mismatch" in str(error) or "IP address mismatch" in str(error):
             return f"the certificate of {whom} is for another host ({error.verify_message.rstrip('.')})"
-        return f"the certificate of {whom} is refused: {error.verify_message}"
+        return f"the certificate of {whom} was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         reason = error.reason or ""
-        return f"{whom} {_ALERTS.get(reason, f'cannot be spoken to over TLS ({reason or error})')}"
+        return f"{whom} {_ALERTS.get(reason, f'cannot be reached over TLS ({reason or error})')}"
     return None

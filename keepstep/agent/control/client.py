@@ -1,6 +1,6 @@
-"""The agent's WebSocket to the controller: hello, actions in, events out, and again after a loss.
+"""The agent's reconnecting WebSocket client for the controller.
 
-While the controller is away events queue in the outbox; nothing here decides what they mean.
+Events queue in the outbox while the controller is unreachable.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ from keepstep.wire.times import aged
 from keepstep.wire.tls import TlsFiles, explain
 
 CONNECT_TIMEOUT_S = 5.0
-NEXT_ADDRESS_S = 0.25  # after so long a name's next address is tried as well (RFC 8305, section 8)
+NEXT_ADDRESS_S = 0.25  # delay before also trying a host's next address (RFC 8305, section 8)
 FIRST_BACKOFF_S = 0.05
 LAST_BACKOFF_S = 2.0
 WATCH_INTERVAL_S = 0.25
-ACKNOWLEDGED_S = 0.02  # until it is asked again whether the last words have arrived
-PING_INTERVAL_S = 5.0  # at least
+ACKNOWLEDGED_S = 0.02  # interval for checking whether sent bytes were acknowledged
+PING_INTERVAL_S = 5.0  # minimum
 PING_TIMEOUT_S = 15.0
-LEFT_IN_ORDER = 4001  # said by an agent that will not come back
-# Close codes by which a controller refuses an agent for good: policy violation, and the private range.
+LEFT_IN_ORDER = 4001  # close code of an agent that leaves permanently
+# Close codes that reject an agent permanently: policy violation and the private range.
 _REFUSAL_CODES = (1008, *range(4000, 5000))
 ANOTHER_PROTOCOL = 4400
-# Of those, what a stranger would say that listens where our controller was: another token, another protocol.
+# The subset that an unrelated server at the controller's address would send (wrong token or protocol).
 _STRANGERS_CODES = (1008, ANOTHER_PROTOCOL, 4401)
 
 log = logging.getLogger(__name__)
 
 
 class AnotherProtocolError(ProtectionError):
-    """The first controller that this agent met does not understand it."""
+    """The first controller that this agent reached uses a different protocol version."""
 
 
 class ControllerConnection:
-    """Keeps one connection alive until cancelled.
+    """Keeps one connection to the controller open until cancelled.
 
-    `on_welcome` runs at each (re)connection, before the first action; `on_action` for each message.
-    `patient()`: there are workers to look after, so a stranger in the controller's place is no reason to end.
-    `lost_since_s`: when the controller was last there (monotonic clock); None while connected.
+    `on_welcome` runs on every connect, before the first action. `on_action` runs for each message. While
+    `has_job()` is true, the client keeps retrying even if an unrelated server answers at the controller's
+    address. `lost_since_s` is the monotonic time of the last contact, or None while connected.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class ControllerConnection:
         self._talk: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._url = url
-        self._named = named  # by the user; a node that takes its place is known by its address
+        self._named = named  # the user supplied the host name; false after a failover
         self._hello = hello
         self._on_welcome = on_welcome
         self._on_action = on_action
@@ -90,23 +90,23 @@ class ControllerConnection:
         self._backoff_s = FIRST_BACKOFF_S
         self._idle = asyncio.Event()
         self.lost_since_s: float | None = time.monotonic()
-        self._spoke_s = 0.0  # when something was last sent to it
-        self._heard_s = 0.0  # when the controller last answered, while connected
+        self._spoke_s = 0.0  # time of the last send
+        self._heard_s = 0.0  # time of the controller's last pong
 
     def send(self, event: Event | Answer | HealthSeen) -> None:
-        """Queue an event (or an answer); it goes out at once when the controller is there."""
+        """Queue an event or RPC reply. It is sent immediately if the controller is connected."""
         if isinstance(event, WorkerSuspected) and self.lost_since_s is not None:
-            return  # it could be stale on arrival, and a suspicion that lasts is repeated
+            return  # it could be stale on arrival, and a lasting suspicion is reported again
         self._idle.clear()
         self._outbox.put(event)
 
     @property
     def unsent_exits(self) -> set[int]:
-        """Workers of whose end the controller has not been told yet."""
+        """The workers whose exit has not been sent to the controller yet."""
         return self._outbox.exits()
 
     def leave(self, reason: str) -> None:
-        """Say that this agent will not come back, and why; nothing is sent afterwards."""
+        """Close the connection permanently with this reason. Nothing is sent afterwards."""
         if self._leaving is None:
             self._leaving = asyncio.create_task(self._say_farewell(reason))
 
@@ -115,7 +115,7 @@ class ControllerConnection:
             await self._socket.close(LEFT_IN_ORDER, reason.encode("ascii", "replace")[:120].decode())
 
     async def flush(self, timeout_s: float) -> bool:
-        """Wait until everything queued was sent; False at the timeout."""
+        """Wait until all queued events are sent. Return False on timeout."""
         if self._leaving is not None:
             await asyncio.wait({self._leaving}, timeout=timeout_s)
             return True
@@ -126,26 +126,26 @@ class ControllerConnection:
         return not len(self._outbox)
 
     async def miss(self, limit_s: float) -> None:
-        """Raises ProtectionError when the controller has been away for `limit_s` seconds."""
+        """Raise ProtectionError once the controller has been unreachable for `limit_s` seconds."""
         while self.lost_since_s is None or time.monotonic() - self.lost_since_s <= limit_s:
             await asyncio.sleep(WATCH_INTERVAL_S)
-        raise ProtectionError(f"the controller was gone for {limit_s:g} s")
+        raise ProtectionError(f"the controller was unreachable for {limit_s:g} s")
 
     def away_s(self) -> float:
-        """How long the controller has been away; 0 while it is there."""
+        """Return how long the controller has been unreachable, or 0 while connected."""
         return 0.0 if self.lost_since_s is None else time.monotonic() - self.lost_since_s
 
     def move(self, url: str) -> None:
-        """The controller is elsewhere from now on: leave the one that we speak with, and look there."""
+        """Drop the current connection and connect to the controller at `url` from now on."""
         if url == self._url:
             return
         self._url, self._named, self._backoff_s = url, False, FIRST_BACKOFF_S
-        self._say(f"another node has taken the controller's place: it is at {url}", "warning")
+        self._say(f"the controller failed over to another node and is now at {url}", "warning")
         if self._talk is not None:
             self._talk.cancel()
 
     async def run(self) -> None:
-        """Connect, talk, connect again, until `leave`. Raises ProtectionError when refused for good."""
+        """Connect and reconnect until `leave`. Raises ProtectionError if the agent is rejected permanently."""
         while self._leaving is None:
             self._talk = asyncio.create_task(self._converse())
             try:
@@ -154,38 +154,38 @@ class ControllerConnection:
                 me = asyncio.current_task()
                 if me is None or me.cancelling():
                     raise
-                log.debug("it has moved")
+                log.debug("the controller's address changed")
             except (OSError, TimeoutError, InvalidHandshake, InvalidMessage) as error:
                 self._tell_trouble(error)
             except WireError as error:
-                log.error("the controller sent what this agent does not understand: %s", error)
+                log.error("invalid message from the controller: %s", error)
             except ConnectionClosed as error:
-                log.debug("the controller's connection ended: %s", error)
+                log.debug("the connection to the controller closed: %s", error)
             self._socket = None
             if self._leaving is not None:
                 return
             if self.lost_since_s is None:
-                # A connection that was cut, and not ended, was lost long before anybody noticed.
+                # A partition is detected only after a timeout, so date it from the last pong.
                 now_s = time.monotonic()
                 was_cut = now_s - self._heard_s > PING_TIMEOUT_S
                 self.lost_since_s = self._heard_s if was_cut else now_s
                 self._say(
-                    "the controller is away: this node's workers go on, what happens waits for its return",
+                    "the controller is unreachable: this node's workers keep running and events are queued",
                     "warning",
                 )
-            # Not all of them at the same moment, when a controller comes back.
+            # Add jitter so that the agents do not all reconnect at the same moment.
             await asyncio.sleep(self._backoff_s * random.uniform(0.8, 1.2))
             self._backoff_s = min(2 * self._backoff_s, LAST_BACKOFF_S)
 
     async def _converse(self) -> None:
         async with connect(
             self._url,
-            proxy=None,  # the controller is reached directly, whatever http_proxy says
+            proxy=None,  # connect directly, ignoring http_proxy
             compression=None,
             max_size=MAX_FRAME_BYTES,
             open_timeout=CONNECT_TIMEOUT_S,
             happy_eyeballs_delay=NEXT_ADDRESS_S,
-            ping_interval=None,  # see _note_answers
+            ping_interval=None,  # see _ping_loop
             close_timeout=1,
             ssl=self._tls.client(by_name=self._named) if self._tls is not None else None,
         ) as socket:
@@ -193,7 +193,7 @@ class ControllerConnection:
             self._keep_pace(welcome)
             self._on_welcome(welcome)
             if self._trouble or self._welcomed_before:
-                self._say("the controller is back", "info")
+                self._say("reconnected to the controller", "info")
             self._trouble, self._welcomed_before = "", True
             self._socket, self.lost_since_s, self._heard_s = socket, None, time.monotonic()
             self._backoff_s = FIRST_BACKOFF_S
@@ -205,11 +205,11 @@ class ControllerConnection:
             try:
                 async for data in socket:
                     message = _decoded(data)
-                    if isinstance(message, AgentWelcome):  # there are more agents now: speak less often
+                    if isinstance(message, AgentWelcome):  # the cluster has grown, so the intervals change
                         self._keep_pace(message)
                     self._on_action(message)
             except asyncio.CancelledError:
-                await socket.close()  # the agent leaves: a farewell, not the 1011 of a failure
+                await socket.close()  # close normally instead of with error code 1011
                 raise
             finally:
                 for speaker in speakers:
@@ -221,7 +221,7 @@ class ControllerConnection:
         self._heartbeat_s, self._ping_s = welcome.heartbeat_s, ping_s(welcome.progress_s)
 
     def _tell_trouble(self, error: Exception) -> None:
-        """Each new reason once: an expired certificate is worth a line, the tenth refused connection is not."""
+        """Report TLS errors such as an expired certificate once each. Log other errors at debug level."""
         log.debug("no connection to the controller: %s", error)
         trouble = explain(error, "the controller") if isinstance(error, OSError) else None
         if trouble is not None:
@@ -242,32 +242,36 @@ class ControllerConnection:
             if error.rcvd is not None and error.rcvd.code in _REFUSAL_CODES:
                 reason = error.rcvd.reason or f"code {error.rcvd.code}"
                 if error.rcvd.code == ANOTHER_PROTOCOL and not self._welcomed_before:
-                    raise AnotherProtocolError(f"the controller refused this agent: {reason}") from None
+                    raise AnotherProtocolError(f"the controller rejected this agent: {reason}") from None
                 if error.rcvd.code in _STRANGERS_CODES and self._patient():
-                    self._say_once(f"whoever answers at {self._url} is not this job's controller: {reason}")
+                    self._say_once(f"the server at {self._url} is not this job's controller: {reason}")
                     raise
-                raise ProtectionError(f"the controller refused this agent: {reason}") from None
+                raise ProtectionError(f"the controller rejected this agent: {reason}") from None
             raise
         if not isinstance(welcome, AgentWelcome):
-            raise WireError(f"the controller answered {type(welcome).__name__} to the agent's hello")
+            raise WireError(f"the controller replied to AgentHello with {type(welcome).__name__}")
         return welcome
 
     async def _beat(self, socket: ClientConnection) -> None:
-        """Say that this agent is there, whatever else waits to be sent; what was sent just now has said so.
+        """Send heartbeats, bypassing the outbox. Any other sent message also counts as a heartbeat.
 
-        Who is not acknowledged keeps still: a node that nobody reaches must not seem to be there because it is heard.
+        Heartbeats pause while sent bytes are unacknowledged. Otherwise a node that can send but not receive
+        would look healthy.
         """
         while True:
             while unacknowledged(socket.transport.get_extra_info("socket").fileno()):
                 await asyncio.sleep(ACKNOWLEDGED_S)
-            await socket.pong()  # nobody answers it: the cheapest word there is
+            await socket.pong()  # an unsolicited pong is the cheapest frame and needs no reply
             self._spoke_s = time.monotonic()
             while (left_s := self._spoke_s + self._heartbeat_s - time.monotonic()) > 0:
                 await asyncio.sleep(left_s)
 
     async def _note_answers(self, socket: ClientConnection) -> None:
-        """Whether the other side is there: it sends nothing of its own accord for hours. A connection without
-        answers ends; the library would see to that as well, and not say since when there were none."""
+        """Ping the controller, which may otherwise send nothing for hours, and abort the connection on
+        timeout.
+
+        The library's own keepalive does not expose the time of the last pong.
+        """
         while True:
             try:
                 async with asyncio.timeout(PING_TIMEOUT_S):
@@ -284,22 +288,22 @@ class ControllerConnection:
             try:
                 await socket.send(encode(aged(event, time.monotonic())))
                 self._spoke_s = time.monotonic()
-            except WireError as error:  # one event that cannot be written must not hold up the others
-                log.error("an event was lost: %s", error)
+            except WireError as error:  # an event that cannot be encoded must not block the others
+                log.error("dropped an event that cannot be encoded: %s", error)
             self._outbox.done(*tickets)
             if not len(self._outbox):
                 self._idle.set()
 
 
 def unacknowledged(descriptor: int) -> int:
-    """How many bytes were sent into a TCP connection that the other machine has not confirmed yet; 0: it is closed."""
+    """Return the number of unacknowledged bytes on a TCP socket, or 0 if it is closed."""
     if descriptor < 0:
         return 0
     return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 def ping_s(progress_s: float) -> float:
-    """How often an agent asks whether the controller is there, when it says at most so often how far its workers are."""
+    """Return the ping interval that goes with a progress report interval."""
     return max(PING_INTERVAL_S, min(2 * progress_s, PING_TIMEOUT_S))
 
 

@@ -1,6 +1,6 @@
-"""This node as a deputy of the controller: a copy of the ledger, and a vote on who goes on when the controller is gone.
+"""The controller's follower on this node, which replicates the ledger and votes in elections.
 
-What may be promised is decided in `keepstep.core.failover.election`. Here are the files, the questions to other nodes, and the clock.
+The election rules are in `keepstep.core.failover.election`. This module adds storage, networking and timers.
 """
 
 from __future__ import annotations
@@ -43,9 +43,10 @@ log = logging.getLogger(__name__)
 
 
 class DeputyDesk:
-    """One agent's copy, its promises, and where the controller has gone.
+    """Holds this node's ledger replica, its voting state and the controller's latest address.
 
-    `away_s()`: how long the controller has been away from here; 0 while it is there. `moved(url)`: it is elsewhere now.
+    `away_s()` returns how long the controller has been unreachable, or 0 while connected. `moved(url)` is
+    called when the controller has a new address.
     """
 
     def __init__(
@@ -55,51 +56,56 @@ class DeputyDesk:
         self._folder = config.run_dir / f"deputy-{config.node}"
         self._away_s, self._moved = away_s, moved
         self._deputy = Deputy(config.node)
-        self._lines: list[str] = []  # an entry each
-        # How many of them are all that the file holds; None: it holds something else.
+        self._lines: list[str] = []  # one per ledger entry
+        # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
-        self._stale = False  # whether the file of our promises lacks something
-        self._about: dict[str, Any] = {}  # of the newest order: kit, addresses, after_s
+        self._stale = False  # whether the state file is out of date
+        self._about: dict[
+            str, Any
+        ] = {}  # kit (failover state), addresses and after_s from the latest request
         self.news: ControllerMoved | None = None
 
     def serve(self, questions: Questions, peers: Peers) -> None:
-        """Be asked by the controller and by other nodes."""
+        """Register the handlers for requests from the controller and from other nodes."""
         questions.add("keep_ledger", self.keep)
         peers.about_controller = self.answer
 
-    # ---- the copy ---------------------------------------------------------------------------------
+    # ---- ledger replica ----
 
     def _recall(self) -> None:
-        """What an earlier agent of this node and run has heard and promised. It has no seat until it is told so again."""
+        """Load the state saved by this node's previous agent. The node is not a voter until it is added
+        again.
+        """
         self.news = where_moved(self._config.run_dir)
         try:
             state = json.loads((self._folder / STATE).read_text())
             promise = Promise(**{**state["promise"], "seats": ()})
             lines = (self._folder / ENTRIES).read_text().splitlines(keepends=True)
             if lines and not lines[-1].endswith("\n"):
-                lines.pop()  # it was killed while it wrote
+                lines.pop()  # the previous agent was killed during a write
             hashes = [json.loads(line)[-1] for line in lines]
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
-            log.error("the copy of the ledger in %s cannot be read: %s", self._folder, error)
+            log.error("cannot read the ledger replica in %s: %s", self._folder, error)
             return
         self._deputy, self._lines, self._written = Deputy(self._config.node, promise, hashes), lines, None
         self._about = dict(state["about"])
 
     async def keep(self, about: Mapping[str, Any]) -> bytes:
-        """Answers the controller's question "keep_ledger". Raises OSError when a promise cannot be written down.
+        """Handle the "keep_ledger" RPC. Raises OSError if a change of term or vote cannot be persisted.
 
-        Entries may live in memory alone, while the disk is full: an agent that starts anew has no seat, so nobody
-        relies on what it has forgotten. Else full disks on the deputies would stop every decision.
+        If the disk is full, entries are held in memory only, so that full disks on followers do not block
+        every decision. This is safe because a restarted agent is not a voter, so no quorum relies on the
+        entries that it lost.
         """
         if self._config.host_controller is None:
-            raise WireError("no controller can be started here")
+            raise WireError("this node cannot host a controller")
         order = from_json(about["order"])
         if not isinstance(order, AppendEntries) or len(order.hashes) != len(about["entries"]):
-            raise WireError("this is no order to keep entries")
+            raise WireError("malformed request to append ledger entries")
         told = {key: about[key] for key in ("kit", "addresses", "after_s")}
-        if told["kit"] is None:  # it has not changed
+        if told["kit"] is None:  # unchanged
             told["kit"] = self._about["kit"]
         promise = self._deputy.promise
         before, followed = asdict(promise), (promise.ledger, promise.term, promise.vote)
@@ -118,15 +124,15 @@ class DeputyDesk:
             self._write_entries()
         except OSError as error:
             if promised:
-                self._deputy.give_up_seat()  # what is on the disk is not what was accepted
+                self._deputy.give_up_seat()  # the persisted state differs from what was accepted
                 self._lines, self._written = [], None
                 raise
-            log.debug("the copy of the ledger lives in memory alone: %s", error)
+            log.debug("the ledger replica is held in memory only: %s", error)
             kept = replace(kept, written=False)
         return encode(kept)
 
     def _take(self, order: AppendEntries, kept: AppendEntriesReply, new: list[str]) -> None:
-        """Have our lines say what `keep` has accepted."""
+        """Update the in-memory lines to match the entries that the follower accepted."""
         length = len(self._deputy.hashes)
         lines = [*self._lines[: order.after], *new, *self._lines[order.after + len(new) :]] if kept.ok else []
         lines = lines[:length] if kept.ok else self._lines[:length]
@@ -135,8 +141,8 @@ class DeputyDesk:
         self._lines = lines
 
     def _write_entries(self) -> None:
-        """Have the file say the same: mostly a few lines more."""
-        written, self._written = self._written, None  # should it fail in the midst
+        """Bring the file up to date, usually by appending a few lines."""
+        written, self._written = self._written, None  # forces a rewrite if this write fails partway
         if written is None:
             _replace(self._folder / ENTRIES, "".join(self._lines))
         elif more := self._lines[written:]:
@@ -150,17 +156,17 @@ class DeputyDesk:
         self._stale = False
 
     def _is_written(self, before: Promise) -> bool:
-        """Whether the promise is on the disk now: else it counts for nothing, and the one `before` holds."""
+        """Persist the voting state. If that fails, restore `before` and return False."""
         try:
             self._write_state()
         except OSError as error:
-            log.error("a vote on the next controller cannot be kept: %s", error)
+            log.error("cannot persist a vote for the next controller: %s", error)
             self._deputy.promise = before
             return False
         return True
 
     def resign(self, *, over: bool) -> None:
-        """This node leaves: it votes for nobody. `over`: the job has ended, and its ledger lies elsewhere."""
+        """Stop voting. If `over`, the job has ended and the replica is deleted too."""
         self._deputy.give_up_seat()
         self._lines, self._written = [], None
         if over:
@@ -169,10 +175,10 @@ class DeputyDesk:
         elif self._folder.exists():
             self._write_state()
 
-    # ---- what other nodes ask ---------------------------------------------------------------------
+    # ---- requests from other nodes ----
 
     def answer(self, message: Any) -> Any:
-        """The answer to another agent's word about the controller. Raises WireError for anything else."""
+        """Return the reply to another agent's failover message. Raises WireError for any other message."""
         match message:
             case RequestVote():
                 alone = self._away_s() >= float(self._about.get("after_s", 0)) / 2 > 0
@@ -185,31 +191,31 @@ class DeputyDesk:
             case ControllerMoved():
                 if self.news is None or message.term > self.news.term:
                     self.news = message
-                    if not self._config.embedded:  # else we end with the controller whose place was taken
+                    if not self._config.embedded:  # an embedded agent exits with the replaced controller
                         self._moved(message.url)
-                    with contextlib.suppress(OSError):  # for the agent after this one
+                    with contextlib.suppress(OSError):  # for the next agent on this node
                         _replace(self._config.run_dir / MOVED, encode(message).decode())
                 return message
-        raise WireError(f"{type(message).__name__} is nothing that agents ask each other")
+        raise WireError(f"{type(message).__name__} is not a valid request between agents")
 
-    # ---- an election ------------------------------------------------------------------------------
+    # ---- election ----
 
     async def run(self) -> None:
-        """Stand for election whenever the controller has been away for too long. Until cancelled."""
+        """Start an election whenever the controller has been unreachable for too long. Runs until cancelled."""
         self._recall()
         while True:
             await asyncio.sleep(LOOK_S)
             if not self._deputy.seated or self._away_s() < float(self._about["after_s"]):
                 continue
-            await asyncio.sleep(random.uniform(0, SPREAD_S))  # all notice it at the same moment
+            await asyncio.sleep(random.uniform(0, SPREAD_S))  # all followers time out together
             if self._deputy.is_bound(time.monotonic()) or not self._away_s():
                 continue
             try:
                 if await self._wins(trial=True) and await self._wins(trial=False):
                     await self._take_office()
             except OSError as error:
-                log.error("this node cannot go on as the controller: %s", error)
-            await asyncio.sleep(random.uniform(0.5, 2.0))  # whoever stood at the same moment does so no more
+                log.error("this node cannot take over as controller: %s", error)
+            await asyncio.sleep(random.uniform(0.5, 2.0))  # random backoff breaks ties between candidates
 
     async def _wins(self, *, trial: bool) -> bool:
         seats = self._deputy.promise.seats
@@ -220,7 +226,7 @@ class DeputyDesk:
         others = [self._about["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
         votes = await asyncio.gather(*(self._ask(peer, ballot) for peer in others if peer))
         promise = self._deputy.promise
-        # While the votes were counted it may have promised to follow somebody else, in a later term.
+        # This node may have accepted another leader in a later term while the votes were pending.
         stands = trial or (promise.term, promise.vote) == (ballot.term, ballot.seat)
         return stands and 1 + sum(votes) >= majority(seats)
 
@@ -239,7 +245,7 @@ class DeputyDesk:
         return isinstance(answer, RequestVoteReply) and answer.given
 
     async def _take_office(self) -> None:
-        """Lay out what the next controller begins with, and have it started."""
+        """Write the ledger and failover state for the new controller, then start it."""
         host, config, promise = self._config.host_controller, self._config, self._deputy.promise
         assert host is not None
         estate = config.run_dir / f"controller-{promise.term}-{config.node}"
@@ -253,7 +259,7 @@ class DeputyDesk:
 
 
 def where_moved(run_dir: Path) -> ControllerMoved | None:
-    """Where the agents of this run directory have found the controller, if that has moved."""
+    """Return the controller's address after a failover as saved in this run directory, or None."""
     try:
         found = decode((run_dir / MOVED).read_bytes())
     except (OSError, WireError):

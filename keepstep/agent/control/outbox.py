@@ -1,12 +1,12 @@
-"""Events on their way to the controller: bounded, and what matters is never dropped for want of room.
+"""Buffers for events on their way to the controller.
 
-A newer progress of the node takes in its older one; when the box is full the oldest progress goes
-first, then the oldest event that only informs. Exits, complaints and failures always stay.
+`Outbox` is a bounded queue. A new progress report is merged with the pending one. When the queue is full it
+drops the progress report first, then the oldest informational event. Exits and failure reports are never
+dropped.
 
-What workers said last, kept for a controller that may not have heard it: told again when it is back.
-
-A message that was on its way when the connection broke is lost, and nobody knows which. So the newest of
-each kind and worker is kept, and said again in the old order; the controller hears some things twice.
+`ResendBuffer` covers events that were in flight when the connection broke. There is no way to know which were
+lost, so it keeps the latest event of each type per worker. These are resent in their original order, and the
+controller may receive duplicates.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from keepstep.core.job.batching import alike, joined
 from keepstep.wire.messages import TOLD_AGAIN, Answer
 
 LIMIT = 10_000
-JOIN_S = 0.005  # ranks of one node come back from a failure together
+JOIN_S = 0.005  # batching window: the ranks of a node recover from a failure together
 _INFORM = (
     HealthSeen,
     Answer,
@@ -50,13 +50,13 @@ _INFORM = (
 
 
 class Outbox:
-    """First in, first out. `dropped`: how many events had to go."""
+    """A bounded FIFO queue of events. `dropped` counts the events discarded on overflow."""
 
     def __init__(self, limit: int = LIMIT) -> None:
         self.dropped = 0
         self._limit = limit
         self._events: OrderedDict[int, Event | Answer | HealthSeen] = OrderedDict()
-        self._progress: int | None = None  # the ticket of the one progress that waits
+        self._progress: int | None = None  # ticket of the pending progress report
         self._next = 0
         self._filled = asyncio.Event()
 
@@ -74,11 +74,11 @@ class Outbox:
         self._filled.set()
 
     def exits(self) -> set[int]:
-        """Workers whose end still waits to be told."""
+        """Return the workers whose exit is still queued."""
         return {event.worker for event in self._events.values() if isinstance(event, WorkerExited)}
 
     async def first(self) -> tuple[int, Event | Answer | HealthSeen]:
-        """The oldest event and its ticket, when there is one; it stays until `done(ticket)`."""
+        """Wait for the oldest event and return it with its ticket. It stays queued until `done(ticket)`."""
         while not self._events:
             self._filled.clear()
             await self._filled.wait()
@@ -87,9 +87,9 @@ class Outbox:
     async def next(
         self, node: str, others_s: float = JOIN_S
     ) -> tuple[list[int], Event | Answer | HealthSeen]:
-        """The oldest event, as one with those behind it that say the same of other workers.
+        """Return the oldest event, batched with the matching events of other workers that follow it.
 
-        For these it waits `others_s` at most, and never while something else waits.
+        Waits up to `others_s` seconds for more matching events, but not while a different event is queued.
         """
         ticket, event = await self.first()
         kind = alike(event)
@@ -110,12 +110,12 @@ class Outbox:
         return tickets, joined(node, events)
 
     def done(self, *tickets: int) -> None:
-        """These events were sent."""
+        """Remove events that have been sent."""
         for ticket in tickets:
             self._forget(ticket)
 
     def _with_older(self, event: NodeProgressed) -> NodeProgressed:
-        """The newer progress with what only the waiting older one says."""
+        """Merge the pending progress report into the new one."""
         if self._progress is None:
             return event
         older = self._events[self._progress]
@@ -144,26 +144,26 @@ class Outbox:
 _OF_A_GENERATION = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
 
 
-# What still matters when the worker has ended, and of how many such workers it is kept.
+# Events that still matter after a worker has exited, and how many of them to keep.
 _LAST_WORDS = (ScriptFailed, ScriptEnded, UsageRejected)
 _KEPT_OF_THE_DEAD = 64
 
 
 class Said:
-    """At most one event of each kind and worker."""
+    """Keeps the latest event of each type per worker, for resending after a reconnect."""
 
     def __init__(self) -> None:
         self._events: OrderedDict[tuple[int, type], Event] = OrderedDict()
 
     def note(self, event: Event) -> None:
-        """Keep an event of a worker, if its loss would matter."""
+        """Keep a worker's event if it is of a type that must not be lost."""
         if isinstance(event, TOLD_AGAIN):
             key = (event.worker, type(event))
             self._events[key] = event
             self._events.move_to_end(key)
 
     def again(self, generation: int | None) -> list[Event]:
-        """What to repeat, oldest first: of a generation's events only those of the newest."""
+        """Return the events to resend, oldest first, skipping those of other generations."""
         return [
             event
             for event in self._events.values()
@@ -171,7 +171,7 @@ class Said:
         ]
 
     def ended(self, worker: int) -> None:
-        """A worker is gone: only why it ended still matters."""
+        """Drop the events of an exited worker, except those that explain its exit."""
         for key in [key for key in self._events if key[0] == worker]:
             if not issubclass(key[1], _LAST_WORDS):
                 del self._events[key]

@@ -1,7 +1,6 @@
-"""What the controller may ask an agent for the sake of people: logs, evidence, checks. Nothing depends on it.
+"""Dispatch of the controller's RPCs for logs, diagnostics and checks. Recovery does not depend on them.
 
-Each question has a name and an answerer, an asynchronous function from the question's arguments to bytes.
-It does not know what the answers mean.
+Each RPC has a name and an async handler that maps its arguments to bytes.
 """
 
 from __future__ import annotations
@@ -19,47 +18,49 @@ Answerer = Callable[[Mapping[str, Any]], Awaitable[bytes]]
 
 ANSWER_TIMEOUT_S = 30.0
 MAX_AT_ONCE = 16
-MAX_ANSWER_BYTES = MAX_FRAME_BYTES // 2  # it travels as base64 in one frame
+MAX_ANSWER_BYTES = MAX_FRAME_BYTES // 2  # a reply is sent as base64 in a single frame
 
 log = logging.getLogger(__name__)
 
 
 class Questions:
-    """The questions that one agent answers. Add answerers before the agent connects."""
+    """The agent's RPC handlers. Register them before the agent connects."""
 
     def __init__(self) -> None:
         self._answerers: dict[str, Answerer] = {}
         self._running = 0
 
     def add(self, what: str, answerer: Answerer) -> None:
-        """Answer questions named `what`. An answerer raises KeepstepError or OSError with one line."""
-        assert what not in self._answerers, f"{what} has an answerer already"
+        """Register the handler for `what`. A handler may raise KeepstepError or OSError with a one-line
+        message.
+        """
+        assert what not in self._answerers, f"{what} already has a handler"
         self._answerers[what] = answerer
 
     async def serve(self, ask: Ask, send: Callable[[Answer], None]) -> None:
-        """Do what a question takes; `send` gets the answer when somebody waits for it."""
+        """Handle an RPC and pass the reply to `send`, unless the caller wants none."""
         answer = await self.answer(ask)
         if ask.request:
             send(answer)
 
     async def answer(self, ask: Ask) -> Answer:
-        """The answer, within ANSWER_TIMEOUT_S; a failure is an answer as well."""
+        """Return the reply within ANSWER_TIMEOUT_S. Failures are returned as replies too."""
         answerer = self._answerers.get(ask.what)
         if answerer is None:
-            return Answer(request=ask.request, ok=False, detail=f"this agent cannot answer {ask.what!r}")
+            return Answer(request=ask.request, ok=False, detail=f"this agent does not support {ask.what!r}")
         if self._running >= MAX_AT_ONCE:
-            return Answer(request=ask.request, ok=False, detail="this agent has too many questions at once")
+            return Answer(request=ask.request, ok=False, detail="this agent has too many concurrent requests")
         self._running += 1
         try:
             data = await asyncio.wait_for(answerer(ask.about), ANSWER_TIMEOUT_S)
         except TimeoutError:
-            return Answer(request=ask.request, ok=False, detail=f"no answer in {ANSWER_TIMEOUT_S:g} s")
+            return Answer(request=ask.request, ok=False, detail=f"timed out after {ANSWER_TIMEOUT_S:g} s")
         except (KeepstepError, OSError, ValueError, KeyError, TypeError) as error:
-            log.debug("no answer to %s", ask.what, exc_info=True)
+            log.debug("RPC %s failed", ask.what, exc_info=True)
             return Answer(request=ask.request, ok=False, detail=f"{type(error).__name__}: {error}")
         finally:
             self._running -= 1
         if len(data) > MAX_ANSWER_BYTES:
-            detail = f"the answer has {len(data)} bytes, the limit is {MAX_ANSWER_BYTES}"
+            detail = f"the reply has {len(data)} bytes, the limit is {MAX_ANSWER_BYTES}"
             return Answer(request=ask.request, ok=False, detail=detail)
         return Answer(request=ask.request, ok=True, data=data)

@@ -1,6 +1,6 @@
-"""Evidence of one incident as a bounded archive: a node's own part, and the whole that people carry away.
+"""Size-limited archives of an incident's diagnostics, per node and for the whole job.
 
-What does not fit is left out by name. Everything in it was cleaned of secrets when it was written.
+Files that do not fit are listed by name. Secrets were already redacted when the files were written.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ def incident_folder(run_dir: Path, incident: int) -> Path:
 
 
 def node_folder(run_dir: Path, incident: int, node: str) -> Path:
-    """Where one node's part lies: run directories may be shared by all nodes."""
+    """Return a node's directory for an incident. Nodes may share a run directory."""
     return incident_folder(run_dir, incident) / node
 
 
 def pack_node(run_dir: Path, incident: int, node: str) -> bytes:
-    """One node's evidence, its suspects' and dead workers' folders included. Raises FileNotFoundError."""
+    """Archive a node's diagnostics, including those of suspected and dead workers. Raises FileNotFoundError."""
     folder = node_folder(run_dir, incident, node)
     if not (folder / "node.json").is_file():
-        raise FileNotFoundError(f"node {node} holds no evidence about incident {incident}")
+        raise FileNotFoundError(f"node {node} has no diagnostics for incident {incident}")
     archive = Archive(MAX_NODE_BYTES, MAX_NODE_ARCHIVE_BYTES)
     for path, name in node_files(run_dir, folder):
         archive.add(name, tail(path, MAX_FILE_BYTES), path.stat().st_mtime)
@@ -44,7 +44,7 @@ def pack_node(run_dir: Path, incident: int, node: str) -> bytes:
 
 
 def node_files(run_dir: Path, folder: Path) -> Iterator[tuple[Path, str]]:
-    """The files of a node's part and their names in an archive; the small and telling ones first."""
+    """Yield a node's files with their archive names. Log tails follow the smaller, more useful files."""
     own = [path for path in folder.rglob("*") if path.is_file() and not path.is_symlink()]
     for path in sorted(own, key=lambda path: (path.suffix == ".tail", path)):
         yield path, str(path.relative_to(folder))
@@ -64,7 +64,7 @@ def _folders_told(summary: Path) -> list[str]:
 
 
 class Archive:
-    """A .tar.gz in memory, or in a file, that never grows beyond its bounds."""
+    """A size-limited .tar.gz in memory or in a file."""
 
     def __init__(self, max_bytes: int, max_archive_bytes: int, out: Path | None = None) -> None:
         self._max_bytes = max_bytes
@@ -75,8 +75,9 @@ class Archive:
         self.left_out: list[str] = []
 
     def add(self, name: str, data: bytes, modified_s: float | None = None) -> bool:
-        """Add one file; False (and noted) when it does not fit any more."""
-        # What gzip holds back is not counted yet: half of it is room enough, an archive of text shrinks.
+        """Add a file. If it does not fit, list it in `left_out` and return False."""
+        # Data buffered by gzip is not counted yet. Text compresses well, so reserving half its size is
+        # enough.
         if (
             self._bytes + len(data) > self._max_bytes
             or self._target.tell() + len(data) // 2 > self._max_archive_bytes
@@ -91,7 +92,7 @@ class Archive:
         return True
 
     def finish(self) -> bytes:
-        """Close it; its bytes when it was made in memory."""
+        """Close the archive and return its bytes if it was built in memory."""
         if self.left_out:
             text = "These files did not fit:\n" + "\n".join(self.left_out[:10_000]) + "\n"
             entry = tarfile.TarInfo("LEFT_OUT.txt")
@@ -104,7 +105,7 @@ class Archive:
 
 
 def unpack_node(archive: bytes) -> Iterator[tuple[str, bytes, float]]:
-    """Names, contents and times of a node's archive; only plain files with harmless names, bounded."""
+    """Yield each file's name, content and mtime, up to a size limit. Skips unsafe names and special files."""
     total = 0
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r:gz") as tar:
         for entry in tar:
@@ -121,9 +122,9 @@ def unpack_node(archive: bytes) -> Iterator[tuple[str, bytes, float]]:
 def write_bundle(
     out: Path, top: str, summary: str, incident: dict[str, Any], parts: Iterable[tuple[str, bytes, float]]
 ) -> list[str]:
-    """One archive for an incident: README.txt first, the ledger's words, then the nodes' files.
+    """Write an incident's archive: README.txt, the incident as recorded in the ledger, then the nodes' files.
 
-    Returns the names of what did not fit. Raises OSError.
+    Returns the names of the files that did not fit. Raises OSError.
     """
     archive = Archive(MAX_BUNDLE_BYTES, MAX_BUNDLE_BYTES, out)
     archive.add(f"{top}/README.txt", summary.encode())

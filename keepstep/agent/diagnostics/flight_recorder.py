@@ -1,6 +1,6 @@
-"""The rings of this node's workers, as the agent reads them: copies of memory first, sense later.
+"""Reads the flight recorders of this node's workers. Memory is copied first and parsed later.
 
-A worker that made no ring (an old library, no shared memory left) has none here.
+A worker may have no flight recorder, for example with an older library or when shared memory is full.
 """
 
 from __future__ import annotations
@@ -12,25 +12,27 @@ from typing import Any
 from keepstep.errors import WireError
 from keepstep.wire.flight_recorder import Call, GroupLog, Ring, read, ring_path
 
-# Of each group the newest calls travel to the controller, and those whose end nobody has seen.
+# Per group, how many of the latest calls and of the older unfinished calls are sent to the controller.
 TOLD_CALLS = 16
 TOLD_OPEN_CALLS = 16
 
 
 class Rings:
-    """Opened when first asked for. `page_path`: where the page of a worker lies, None when it is gone."""
+    """Opens flight recorders on demand. `segment_path` returns a worker's segment path, or None if it is
+    gone.
+    """
 
     def __init__(self, page_path: Callable[[int], str | None]) -> None:
         self._page_path = page_path
         self._opened: dict[int, Ring] = {}
 
     def copy(self, worker: int) -> bytes:
-        """The ring's memory at this moment; empty when there is none."""
+        """Return a snapshot of a worker's flight recorder, or empty bytes if it has none."""
         ring = self._opened.get(worker) or self._open(worker)
         return ring.copy() if ring is not None else b""
 
     def forget_all_but(self, workers: set[int]) -> None:
-        """Unmap the rings of workers that are not known any more."""
+        """Unmap the flight recorders of all other workers."""
         for number in [number for number in self._opened if number not in workers]:
             self._opened.pop(number).close()
 
@@ -47,12 +49,12 @@ class Rings:
 
 
 def monotonic_offset_s() -> float:
-    """Add it to a time of CLOCK_MONOTONIC to have Unix time."""
+    """Return the offset that converts CLOCK_MONOTONIC time to Unix time."""
     return time.time() - time.monotonic()
 
 
 def in_full(copied: bytes, offset_s: float) -> list[dict[str, Any]]:
-    """Every group with its kept calls, for a file that people read."""
+    """Return every group with all its recorded calls, for a human-readable file."""
     return [
         {
             "group": log.label,
@@ -66,7 +68,7 @@ def in_full(copied: bytes, offset_s: float) -> list[dict[str, Any]]:
 
 
 def for_comparison(copied: bytes, generation: int) -> list[dict[str, Any]]:
-    """What the controller compares between ranks: counts, and the newest calls of one generation."""
+    """Return the call counts and latest calls of one generation, which the controller compares across ranks."""
     return [_group_brief(log, generation) for log in read(copied)]
 
 

@@ -1,6 +1,6 @@
-"""What the machine says of itself at a failure: devices, memory, load, heat, and the kernel's last lines.
+"""Host diagnostics for a failure: GPUs, memory, load, temperature and the kernel log.
 
-Whatever cannot be read (no GPU, no permission) is left out by name; nothing here waits beyond its deadline.
+Anything that cannot be read (no GPU, no permission) is omitted, and every wait has a deadline.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 KERNEL_LINES = 400
-RECENT_S = 300.0  # before an incident: what is older has hardly to do with it
+RECENT_S = 300.0  # older kernel messages are unlikely to be related to the incident
 _TIME = "%Y-%m-%d %H:%M:%S"
 MAX_KERNEL_RECORDS = 100_000
 MAX_DEVICE_BYTES = 512 << 10
@@ -29,7 +29,7 @@ _MEMORY = ("MemTotal", "MemAvailable", "SwapTotal", "SwapFree", "Shmem", "Dirty"
 
 
 async def devices(deadline_s: float) -> tuple[str, str]:
-    """What nvidia-smi tells of every GPU, and a line that says where it comes from."""
+    """Return the output of `nvidia-smi -q` and a line that names its source or the error."""
     tool = shutil.which("nvidia-smi")
     if tool is None:
         return "", "no nvidia-smi: no device readings"
@@ -43,7 +43,7 @@ async def devices(deadline_s: float) -> tuple[str, str]:
     try:
         output, _ = await asyncio.wait_for(child.communicate(), deadline_s)
     except TimeoutError:
-        return "", f"nvidia-smi did not answer within {deadline_s:g} s"
+        return "", f"nvidia-smi timed out after {deadline_s:g} s"
     finally:
         if child.returncode is None:
             with contextlib.suppress(ProcessLookupError):
@@ -54,7 +54,7 @@ async def devices(deadline_s: float) -> tuple[str, str]:
 
 
 def host(*folders: Path) -> dict[str, Any]:
-    """Memory, load, pressure, heat, and the room in `folders`."""
+    """Return memory, load, pressure, temperature and the disk space of `folders`."""
     found: dict[str, Any] = {"load": list(os.getloadavg()), "cores": os.cpu_count()}
     memory = dict(line.partition(":")[::2] for line in _lines("/proc/meminfo"))
     found["memory"] = {name: memory[name].strip() for name in _MEMORY if name in memory}
@@ -76,11 +76,11 @@ def host(*folders: Path) -> dict[str, Any]:
 
 
 def kernel_lines() -> tuple[list[str], str]:
-    """The kernel's last lines with their time, and why there are none."""
+    """Return the latest kernel log lines with timestamps, and the reason if any are missing."""
     try:
         descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        return [], f"the kernel's lines may not be read: {error.strerror}"
+        return [], f"cannot read the kernel log: {error.strerror}"
     booted_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
     lines: deque[str] = deque(maxlen=KERNEL_LINES)
     try:
@@ -88,21 +88,21 @@ def kernel_lines() -> tuple[list[str], str]:
             try:
                 record = os.read(descriptor, 8192)
             except BlockingIOError:
-                break  # that was the newest
+                break  # end of the log
             except BrokenPipeError:
                 continue  # overwritten while it was being read
             lines.append(_kernel_line(record, booted_s))
     except OSError as error:
-        return list(lines), f"the kernel's lines end early: {error.strerror}"
+        return list(lines), f"the kernel log is incomplete: {error.strerror}"
     finally:
         os.close(descriptor)
-    return list(lines), "" if lines else "the kernel says nothing here"
+    return list(lines), "" if lines else "the kernel log is empty"
 
 
 def notable(lines: list[str], since_s: float = 0.0, limit: int = 20) -> list[str]:
-    """Those since `since_s` (Unix time) that tell of hardware, memory or devices; the newest ones."""
+    """Return the latest lines about hardware, memory or devices since `since_s` (Unix time)."""
     since = time.strftime(_TIME, time.localtime(since_s))
-    # A line without its time begins with a letter: nobody knows when it was.
+    # A line that starts with a letter has no timestamp, so its age is unknown.
     return [line for line in lines if line[:1].isdigit() and line >= since and NOTABLE.search(line)][-limit:]
 
 

@@ -1,8 +1,8 @@
-"""What this node saw of an incident: how its ranks stood before they were cut, gathered for the person on call.
+"""Collects this node's diagnostics for an incident, showing each rank's state before its groups were aborted.
 
-`freeze` copies counters and rings (memory, no files) in the moment before a newer generation is passed on,
-and asks those that waited long for their stacks, without waiting for the answer: recovery never waits for
-evidence. Files are written later, when the controller asks. It judges nobody.
+Just before a new generation is forwarded to the workers, `snapshot` copies their counters and flight
+recorders in memory and requests stacks from ranks that have waited long. It does not wait for the stacks, so
+diagnostics never delay recovery. Files are written later, when the controller requests them.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
 from keepstep.wire.flight_recorder import waited_ns
 
-# Whoever has been in one collective for longer than this is asked for its stacks.
+# Stacks are requested from a worker that has been in one collective for longer than this.
 LONG_WAIT_S = 0.3
 NOTE_DELAY_S = 0.05
 KEPT_MOMENTS = 4
 LOG_TAIL_BYTES = 16 << 10
-FRESH_S = 2.0  # how they stood when a suspect was about to be killed still counts at the announcement
+FRESH_S = 2.0  # a snapshot taken before killing a suspect is reused for this long
 _WAITING_PHASES = frozenset({"GATE", "WAITING"})
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True, kw_only=True)
 class Stand:
-    """How one worker stood. `dump_from`: where in its stacks file the answer begins; None: not asked."""
+    """One worker's state. `dump_from` is the offset of its requested stack dump, or None if not requested."""
 
     worker: int
     rank: int
@@ -69,7 +69,7 @@ class Stand:
 
 @dataclass(slots=True, kw_only=True)
 class Moment:
-    """All members on this node, at the end of one generation. `offset_s`: Unix time minus monotonic."""
+    """The state of this node's ranks at the end of a generation. `offset_s` is Unix minus monotonic time."""
 
     generation: int
     taken_s: float
@@ -78,9 +78,9 @@ class Moment:
 
 
 class Witness:
-    """One node's view of incidents, and its logs: answers the controller's questions about both.
+    """Serves the controller's RPCs for incident diagnostics and logs.
 
-    `redactor` learns the job's secrets before the first worker starts.
+    The job's secrets must be added to `redactor` before the first worker starts.
     """
 
     def __init__(
@@ -102,11 +102,9 @@ class Witness:
         self._announcements = announcements
         self._rings = rings
         self._moments: dict[int, Moment] = {}
-        self._killed: dict[int, str] = {}  # worker -> why it was ended on purpose, until it is gone
-        self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without evidence files yet
-        self._told_in: dict[
-            str, int
-        ] = {}  # folder of a suspect or a dead worker -> the incident that it belongs to
+        self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
+        self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without diagnostics files yet
+        self._told_in: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
         questions.add("evidence", self._answer)
         questions.add("evidence-files", self._files)
         questions.add("logs", self._logs)
@@ -116,7 +114,7 @@ class Witness:
         questions.add("waited-for", self._hear_waited_for)
 
     def announced(self, announce: Announce) -> None:
-        """Before workers hear of a newer generation: how they stood, and which lines belong to the older one."""
+        """Snapshot the ranks and mark the log offsets before the workers receive a new generation."""
         newest = self._announcements.generation
         if newest is not None and announce.generation.number > newest:
             moment = self._moments.get(newest)
@@ -125,7 +123,7 @@ class Witness:
         self.log_times.announced(announce.generation)
 
     def about_to_kill(self, worker: Worker, reason: str) -> None:
-        """A suspected member is to end: those who wait for it are looked at before its death sets them free."""
+        """Snapshot the ranks before a suspect is killed, since its death unblocks those waiting for it."""
         self._killed[worker.number] = reason
         newest = self._announcements.newest
         if newest is None or worker.suspected_since_s is None:
@@ -134,14 +132,14 @@ class Witness:
             self.freeze()
 
     def ended(self, worker: int, status: int | None) -> None:
-        """A worker's process is gone."""
-        # "SIGKILL" would look like a failure where a rank has only moved away.
+        """Record a worker's exit in its log index."""
+        # Prefer the kill reason: "SIGKILL" would look like a failure when the rank only migrated.
         self.log_times.ended(worker, self._killed.pop(worker, "") or describe_status(status))
 
     async def note_death(self, worker: Worker, event: WorkerExited) -> None:
-        """Keep what an unexpected death has left."""
+        """Save diagnostics for a worker that died unexpectedly."""
         self._unwritten[worker.number] = worker, event
-        await asyncio.sleep(NOTE_DELAY_S)  # recovery first; the files do not run away
+        await asyncio.sleep(NOTE_DELAY_S)  # let recovery start first
         self._write_death(worker.number)
 
     def _write_death(self, number: int) -> None:
@@ -151,10 +149,10 @@ class Witness:
         try:
             self.evidence.of_dead(worker, event)
         except OSError as error:
-            log.error("no evidence about worker %s could be kept: %s", worker.number, error)
+            log.error("cannot save diagnostics for worker %s: %s", worker.number, error)
 
     def freeze(self) -> Moment | None:
-        """Copy how the newest generation stands now. Takes well under a millisecond a worker."""
+        """Snapshot the ranks of the latest generation. Takes well under a millisecond per worker."""
         newest = self._announcements.newest
         if newest is None:
             return None
@@ -171,12 +169,14 @@ class Witness:
         return moment
 
     async def _answer(self, about: Mapping[str, Any]) -> bytes:
-        """Question "evidence": {incident, generation, reason, victims}. Writes the files and tells in JSON what is known."""
+        """Handle "evidence" {incident, generation, reason, victims}: write the files and return a JSON
+        summary.
+        """
         incident, generation = int(about["incident"]), int(about["generation"])
         deadline = time.monotonic() + DEADLINE_S
         moment = self._moments.get(generation)
         if moment is None and generation == self._announcements.generation:
-            moment = self.freeze()  # nothing was announced since: everybody still stands there
+            moment = self.freeze()  # no newer generation yet, so the ranks have not moved on
         _, (device_text, devices_from) = await asyncio.gather(
             self._collect_stacks(moment, deadline), host_dump.devices(DEADLINE_S)
         )
@@ -185,7 +185,7 @@ class Witness:
         victims = set(about.get("victims", numbers))
         for number in victims:  # recovery can be faster than NOTE_DELAY_S
             self._write_death(number)
-        # A rank that has failed since the question was asked belongs to the next incident.
+        # A rank that failed after the request was sent belongs to the next incident.
         members = {stand.worker for past in self._moments.values() for stand in past.stands}
         members |= {number for number in numbers if self._announcements.rank_of(number) is not None}
         numbers -= members - victims
@@ -193,7 +193,8 @@ class Witness:
             number: [
                 folder
                 for folder in self.evidence.folders(number)
-                # The dead are known for a while: what they left belongs to the incident in which it was first told.
+                # Dead workers stay listed for a while. Assign their files to the first incident that reports
+                # them.
                 if self._told_in.setdefault(folder, incident) == incident
             ]
             for number in sorted(numbers)
@@ -211,11 +212,11 @@ class Witness:
         return await asyncio.to_thread(self._write, incident, moment, summary, device_text)
 
     async def _files(self, about: Mapping[str, Any]) -> bytes:
-        """Question "evidence-files": {incident}. What lies on this node about it, as a bounded .tar.gz."""
+        """Handle "evidence-files" {incident}: return this node's files as a size-limited .tar.gz."""
         return await asyncio.to_thread(bundle.pack_node, self._run_dir, int(about["incident"]), self._node)
 
     async def _logs(self, about: Mapping[str, Any]) -> bytes:
-        """Question "logs": the fields of a `Query` and cursors. One batch of lines, as JSON."""
+        """Handle "logs" (`Query` fields and cursors): return one batch of lines as JSON."""
         self.log_times.turn()
         query, cursors = query_from(about), {str(k): int(v) for k, v in dict(about["cursors"]).items()}
         batch = await asyncio.to_thread(read_batch, self._run_dir, query, cursors)
@@ -227,27 +228,27 @@ class Witness:
         return json.dumps(told).encode()
 
     async def _last_lines(self, _: Mapping[str, Any]) -> bytes:
-        """Question "last-lines": what is worth keeping elsewhere, as a JSON list of lines; nothing where nothing is."""
+        """Handle "last-lines": return the log tails as a JSON list, or empty bytes if there are none."""
         self.log_times.turn()
         lines = await asyncio.to_thread(last_lines, self._run_dir, self._node, self.redactor)
         return json.dumps([line.to_list() for line in lines]).encode() if lines else b""
 
-    # ---- while nobody moves ---
+    # ---- stall detection ----
 
     async def _hear_waited_for(self, about: Mapping[str, Any]) -> bytes:
-        """Question "waited-for": {workers}. The newest word counts."""
+        """Handle "waited-for" {workers}: mark the workers that other nodes wait for, replacing older marks."""
         for number in about["workers"]:
             if (worker := self._workers.get(int(number))) is not None:
                 worker.waited_mark = worker.mark
         return b""
 
     async def _loop_exits(self, _: Mapping[str, Any]) -> bytes:
-        """Question "loop-exits": the distinct steps at which this node's ranks left the loop; null if still in it."""
+        """Handle "loop-exits": return the distinct steps at which ranks left the loop (null if still in it)."""
         members = [w for w in self._workers.living() if self._announcements.rank_of(w.number) is not None]
         return json.dumps({"steps": list({worker.page.loop_exit_step for worker in members})}).encode()
 
     async def _stands(self, about: Mapping[str, Any]) -> bytes:
-        """Question "stands": how this node's ranks stand at this moment, in JSON. Nobody is disturbed."""
+        """Handle "stands": return the current state of this node's ranks as JSON, without requesting stacks."""
         newest = self._announcements.newest
         stands = []
         for worker in self._workers if newest is not None else ():
@@ -257,7 +258,7 @@ class Witness:
                 stands.append(self._told(self._stand(worker, rank, ask=False), newest.generation.number))
         return json.dumps({"node": self._node, "workers": stands}).encode()
 
-    # ---- the moment -------------------------------------------------------------------------------
+    # ---- snapshots ----
 
     def _stand(self, worker: Worker, rank: int, *, ask: bool = True) -> Stand:
         page, phase = worker.page, phase_name(worker.page)
@@ -271,7 +272,7 @@ class Witness:
         stand = Stand(
             worker=worker.number,
             rank=rank,
-            alive=alive or "state" in known,  # a suspect was alive when it was looked at
+            alive=alive or "state" in known,  # a suspect was alive when it was sampled
             step=page.step,
             loop_exit_step=page.loop_exit_step,
             phase=phase,
@@ -290,13 +291,13 @@ class Witness:
         return stand
 
     async def _collect_stacks(self, moment: Moment | None, deadline: float) -> None:
-        """Read what those that were asked have dumped."""
+        """Read the stack dumps that were requested for a snapshot."""
         waiting = [] if moment is None else [s for s in moment.stands if s.dump_from is not None]
         for stand in waiting:
             assert stand.dump_from is not None
             dumped = await stacks.settled(stand.stacks_file, stand.dump_from, deadline)
             stand.stacks = self.redactor.clean(dumped).decode("utf-8", "backslashreplace")
-            stand.stacks_from = "faulthandler" if dumped else "nowhere: it did not answer"
+            stand.stacks_from = "faulthandler" if dumped else "nowhere: the worker did not respond"
 
     def _told(self, stand: Stand, generation: int) -> dict[str, Any]:
         known = self.evidence.known.get(stand.worker, {})
@@ -318,13 +319,13 @@ class Witness:
             "groups": for_comparison(stand.ring, generation) if stand.ring else [],
         }
 
-    # ---- the files --------------------------------------------------------------------------------
+    # ---- files ----
 
     def _write(
         self, incident: int, moment: Moment | None, summary: dict[str, Any], device_text: str
     ) -> bytes:
         folder = bundle.node_folder(self._run_dir, incident, self._node)
-        shutil.rmtree(folder, ignore_errors=True)  # asked again: the newer answer counts
+        shutil.rmtree(folder, ignore_errors=True)  # a repeated request replaces the earlier files
         folder.mkdir(parents=True)
         clean = self.redactor.clean_text
         if device_text:

@@ -1,7 +1,7 @@
-"""Takes secrets out of what is kept as evidence: the job's token, and what variables with telling names hold.
+"""Redacts the job's token and other secrets from diagnostics.
 
-It knows values and a few shapes of text. A secret that a script prints and that stands in no variable can
-only be caught by its shape.
+Secrets are recognized by value, taken from environment variables with names such as `*_TOKEN`, or by a few
+text patterns. A printed secret that is in no such variable is redacted only if it matches a pattern.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SECRET_NAME = re.compile(
     r"_(KEY|PWD|AUTH|PAT|DSN)$|^(KEY|AUTH)$",
     re.I,
 )
-# A shorter value is more likely a number or a switch than a secret, and would tear the text to pieces.
+# A shorter value is more likely a number or a flag, and redacting it would garble the text.
 MIN_SECRET_BYTES = 6
 HIDDEN = b"***"
 
@@ -29,15 +29,15 @@ _NAMED = re.compile(
 
 
 class Redactor:
-    """Learns secrets, then hides them wherever they stand."""
+    """Replaces known secrets and secret-like patterns in text."""
 
     def __init__(self, *secrets: str) -> None:
         self._secrets: set[bytes] = set()
         self._add(secrets)
 
     def learn(self, environment: Mapping[str, str]) -> None:
-        """What variables with telling names hold is a secret from now on."""
-        # A path that is there (an agent's socket, a key file's name) tells nothing, and stands in every stack.
+        """Treat the values of variables with secret-like names as secrets."""
+        # An existing path (an SSH agent socket, a key file) is not secret and may appear in any stack.
         self._add(
             value
             for name, value in environment.items()
@@ -45,7 +45,7 @@ class Redactor:
         )
 
     def clean(self, data: bytes) -> bytes:
-        """The same without secrets."""
+        """Return `data` with secrets redacted."""
         for secret in self._secrets:
             if secret in data:
                 data = data.replace(secret, HIDDEN)

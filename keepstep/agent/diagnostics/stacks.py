@@ -1,8 +1,8 @@
-"""Python stacks of a worker's threads: it is asked for them, then signalled, then looked at by py-spy.
+"""Captures a worker's Python stacks by request, then by signal, then with py-spy.
 
-A signal's handler reads the stacks while other threads may change them, which can end the process. So only one that does
-not answer is signalled: nobody in it gets the interpreter then, and the stacks stand still. Nothing here waits longer than its
-deadline, and a process that has no handler is never signalled.
+The signal handler reads stacks that other threads may be changing, which can crash the process. A worker is
+therefore signalled only if it ignores the request, which means that no thread can get the GIL and the stacks
+are stable. A process without a handler is never signalled, and every wait has a deadline.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _SPIED_FRAME = re.compile(r"^\s+(?P<name>\S+) \((?P<file>[^()]+):(?P<line>\d+)\)
 
 
 def size(file: Path) -> int:
-    """How much was dumped so far: what comes after that is new."""
+    """Return the current size of a stack dump file, which is the offset of the next dump."""
     try:
         return file.stat().st_size
     except OSError:
@@ -41,7 +41,7 @@ def size(file: Path) -> int:
 
 
 def ask(worker: Worker) -> bool:
-    """Let a worker dump its stacks, without waiting. False when it does not listen, or cannot answer."""
+    """Request a stack dump without waiting. Return False if the worker is disconnected or not running."""
     if worker.link is None or not _runs(worker):
         return False
     worker.link.send(DumpStacks())
@@ -49,7 +49,7 @@ def ask(worker: Worker) -> bool:
 
 
 def _signal(worker: Worker) -> bool:
-    """The same by a signal. False when it is not prepared: it would die of it."""
+    """Request a stack dump by signal. Return False if the worker has no handler, as the signal would kill it."""
     pid = worker.pid
     if not _runs(worker) or not worker.stacks.exists() or not procfs.catches(pid, STACKS_SIGNAL):
         return False
@@ -65,14 +65,14 @@ def _runs(worker: Worker) -> bool:
 
 
 def dumped_since(file: Path, before: int) -> bytes:
-    """What a process has dumped beyond the first `before` bytes, bounded."""
+    """Return up to MAX_DUMP_BYTES of the dump file after offset `before`."""
     return tail(file, min(size(file) - before, MAX_DUMP_BYTES)) if size(file) > before else b""
 
 
 async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
-    """Stacks of all threads, and where they come from: the process itself, or py-spy."""
+    """Return the stacks of all threads and their source (faulthandler or py-spy)."""
     if procfs.stat(worker.pid) is None:
-        return b"", "the process was gone"
+        return b"", "the process had exited"
     before = size(worker.stacks)
     for way, wait_s in ((ask, ANSWER_WAIT_S), (_signal, HANDLER_WAIT_S)):
         if way(worker):
@@ -83,7 +83,7 @@ async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
 
 
 def main_thread(stacks: str) -> str:
-    """Where the script's main thread was, as "data.py:41 in load"; empty when the text does not tell."""
+    """Return the main thread's location, such as "data.py:41 in load", or "" if it is not found."""
     frames = _main_frames(stacks.splitlines())
     own = [frame for frame in frames if _is_scripts(frame[0])]
     for file, line, name in (own or frames)[:1]:
@@ -92,7 +92,9 @@ def main_thread(stacks: str) -> str:
 
 
 def _main_frames(lines: list[str]) -> list[tuple[str, int, str]]:
-    """The frames of the main thread, newest first: py-spy names it, faulthandler writes it last."""
+    """Return the main thread's frames, innermost first. py-spy names that thread; faulthandler prints it
+    last.
+    """
     threads: list[tuple[str, list[tuple[str, int, str]]]] = []
     for line in lines:
         if line.startswith(("Thread ", "Current thread ")):
@@ -108,12 +110,12 @@ def _is_scripts(file: str) -> bool:
 
 
 async def settled(file: Path, before: int, deadline: float) -> bytes:
-    """What was dumped beyond the first `before` bytes, once it no longer grows; at the deadline what is there."""
+    """Wait until the dump file stops growing or the deadline passes, and return the bytes after `before`."""
     seen = before
     while time.monotonic() < deadline:
         await asyncio.sleep(0.02)
         grown = size(file)
-        if grown > before and grown == seen:  # it no longer grows: the dump is whole
+        if grown > before and grown == seen:  # the dump is complete
             break
         seen = grown
     return dumped_since(file, before)
@@ -123,8 +125,8 @@ async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
     beside = Path(sys.executable).with_name("py-spy")
     tool = str(beside) if beside.exists() else shutil.which("py-spy")
     if tool is None:
-        return b"", "nowhere: the process does not answer and py-spy is not installed"
-    # --nonblocking: it must not stop (and then continue!) a process that was stopped on purpose.
+        return b"", "nowhere: the process does not respond and py-spy is not installed"
+    # Without --nonblocking, py-spy would resume a process that was stopped on purpose.
     child = await asyncio.create_subprocess_exec(
         tool,
         "dump",
@@ -138,7 +140,7 @@ async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
     try:
         output, errors = await asyncio.wait_for(child.communicate(), max(0.0, deadline - time.monotonic()))
     except TimeoutError:
-        return b"", "nowhere: py-spy took too long"
+        return b"", "nowhere: py-spy timed out"
     finally:
         if child.returncode is None:
             with contextlib.suppress(ProcessLookupError):
@@ -146,5 +148,5 @@ async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
             await child.wait()
     if child.returncode:
         said = errors.decode("utf-8", "backslashreplace").strip()[-200:]
-        return b"", f"nowhere: py-spy says {said}"
+        return b"", f"nowhere: py-spy failed: {said}"
     return output, "py-spy"

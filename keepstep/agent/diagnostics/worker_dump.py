@@ -1,7 +1,7 @@
-"""What is known about a worker that will be killed or has died: into one folder, within a deadline.
+"""Writes the diagnostics of a dead or suspected worker to a directory, within a deadline.
 
-Everything here may fail by itself (a process vanishes, a tool is missing): what could be had is kept,
-what could not is named. It kills nobody.
+Each step may fail independently, for example when the process exits or a tool is missing. The results of the
+other steps are kept, and the summary names what is missing.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PROC_FILES = ("status", "wchan", "stack", "syscall", "cmdline", "limits")
 
 
 class Evidence:
-    """Writes `run_dir/evidence/worker-<w>-<n>/`. `known`: the newest summary of each worker."""
+    """Writes `run_dir/evidence/worker-<w>-<n>/`. `summaries` holds the latest summary of each worker."""
 
     def __init__(self, run_dir: Path, redactor: Redactor | None = None, rings: Rings | None = None) -> None:
         self._run_dir = run_dir
@@ -40,19 +40,19 @@ class Evidence:
         self._rings = rings
         self.known: dict[int, dict[str, Any]] = {}
         self._folders: dict[int, list[str]] = {}
-        self._reading: dict[asyncio.Task[None], int] = {}  # of which worker
+        self._reading: dict[asyncio.Task[None], int] = {}  # task -> worker
 
     def folders(self, worker: int) -> list[str]:
-        """What was written about a worker so far, relative to the run directory."""
+        """Return a worker's diagnostics directories, relative to the run directory."""
         return list(self._folders.get(worker, ()))
 
     def retract(self, worker: int) -> None:
-        """A suspect has resumed. Its files stay on disk but describe no later incident."""
+        """Forget a suspect that has resumed. Its files stay on disk but are not attached to later incidents."""
         self.known.pop(worker, None)
         self._folders.pop(worker, None)
 
     def at_once(self, worker: Worker, reason: str) -> dict[str, Any]:
-        """What can be read without waiting: state, counters, memory."""
+        """Return the process state, counters and memory usage, which can be read without waiting."""
         pid = worker.pid
         found = procfs.stat(pid)
         status = dict(_status_lines(pid))
@@ -68,16 +68,16 @@ class Evidence:
         }
 
     async def of_suspect(self, worker: Worker, facts: dict[str, Any], deadline_s: float = DEADLINE_S) -> None:
-        """Everything about a living worker, its Python stacks included; adds to `facts` what it finds.
+        """Dump a live worker's diagnostics, including its Python stacks, and add the results to `facts`.
 
-        Device readings are begun, and may come later: `devices_read`.
+        GPU readings continue in the background; see `wait_for_devices`.
         """
         deadline = time.monotonic() + deadline_s
         pid = worker.pid
         self.known[worker.number] = facts
         folder = self._folder(worker.number)
         facts["folder"] = str(folder.relative_to(self._run_dir))
-        # Beside the rest: the report of a suspicion does not wait for a driver, only the worker's end does.
+        # Run in the background so that a slow GPU driver delays only the kill, not the report.
         reading = asyncio.create_task(self._keep_devices(folder))
         self._reading[reading] = worker.number
         reading.add_done_callback(self._reading.pop)
@@ -93,12 +93,12 @@ class Evidence:
         self._write_summary(folder, facts)
 
     async def devices_read(self, worker: int) -> None:
-        """Wait until the device readings that were begun for a suspect are written."""
+        """Wait until a suspect's GPU readings have been written."""
         if begun := [reading for reading, number in self._reading.items() if number == worker]:
             await asyncio.wait(begun)
 
     def of_dead(self, worker: Worker, event: WorkerExited) -> None:
-        """What a dead worker left: how it ended, its counters, its last lines."""
+        """Dump a dead worker's exit status, counters and last log lines."""
         folder = self._folder(worker.number)
         summary = {
             "folder": str(folder.relative_to(self._run_dir)),
@@ -106,14 +106,14 @@ class Evidence:
             "oom_killed": event.oom_killed,
             **_page_facts(worker.page),
         }
-        # A suspect that was killed has told more than its end does.
+        # If the worker was killed as a suspect, keep the details collected while it was alive.
         self.known[worker.number] = {**self.known.get(worker.number, {}), **summary}
         self._keep_collectives(worker.number, folder)
         self._keep_logs(worker.number, folder)
         self._write_summary(folder, summary)
 
     def close(self) -> None:
-        """Give up device readings that are still being taken."""
+        """Cancel pending GPU readings."""
         for reading in self._reading:
             reading.cancel()
 
@@ -154,13 +154,13 @@ class Evidence:
 
 
 def tail_of_lines(path: Path, limit: int) -> bytes:
-    """The last whole lines of a file: a cut one may begin in the middle of a secret."""
+    """Return the last complete lines of a file. A truncated line could expose the end of a secret."""
     data = tail(path, limit)
     return data.partition(b"\n")[2] if len(data) == limit else data
 
 
 def describe_status(status: int | None) -> str:
-    """An exit status in words: "exit code 1", "SIGKILL"."""
+    """Format an exit status, for example as "exit code 1" or "SIGKILL"."""
     if status is None:
         return "unknown (its agent was away)"
     if status >= 0:

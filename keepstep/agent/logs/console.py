@@ -1,10 +1,7 @@
-"""What of the workers' logs appears on the console: followed files, whole lines, each with its prefix.
+"""Follows the workers' log files and prints complete lines with a prefix.
 
-The files stay complete whatever is shown here; nobody who writes them ever waits for this reader.
-
-Which worker's output is on the console, as the generations come; nothing where there is no console.
-
-It joins what the announcements say with what the console can do, so that the agent need not.
+Which workers are shown depends on their role in the current generation. The log files are always complete,
+and workers never block on the console.
 """
 
 from __future__ import annotations
@@ -27,12 +24,12 @@ from keepstep.errors import REFUSED, UsageError
 from keepstep.wire.messages import JobSpec
 
 POLL_INTERVAL_S = 0.2
-# A script that never comes to init() would otherwise stay mute until somebody asks why.
+# Show held output after this long, or a script that never calls init() would print nothing.
 HOLD_LIMIT_S = 10.0
-# Output that outruns the console is skipped on it (never in the file).
+# A larger backlog is skipped on the console but stays in the file.
 MAX_BACKLOG_BYTES = 8 << 20
 MAX_LINE_BYTES = 2 << 20
-# A progress bar redraws its line by carriage returns: it is shown now and then.
+# How often to print a progress bar that redraws its line with carriage returns.
 BAR_INTERVAL_S = 1.0
 
 _REFUSED = REFUSED.encode()
@@ -44,7 +41,7 @@ log = logging.getLogger(__name__)
 
 
 def parse_streams(text: str, option: str) -> Callable[[int], int]:
-    """torchrun's value of -t or -r, as slot -> mask (1 stdout, 2 stderr, 3 both). Raises UsageError."""
+    """Parse torchrun's -t or -r value into slot -> mask (1 stdout, 2 stderr, 3 both). Raises UsageError."""
     try:
         if ":" not in text:
             mask = _mask(text)
@@ -68,15 +65,15 @@ def _mask(text: str) -> int:
 
 
 class _Show(enum.Enum):
-    """Whether a worker's output goes on."""
+    """Whether a worker's output is printed."""
 
-    HELD = enum.auto()  # it starts: nobody knows yet whether it will be a member or a spare
+    HELD = enum.auto()  # starting: not yet known to be a rank or a spare
     SHOWN = enum.auto()
-    HIDDEN = enum.auto()  # a spare, or fenced: its log only
+    HIDDEN = enum.auto()  # a spare or a fenced worker: log file only
 
 
 class _Tail:
-    """Follows one growing file by whole lines."""
+    """Reads complete lines from a growing file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -86,18 +83,18 @@ class _Tail:
         self._bar_s = 0.0
 
     def skip(self) -> None:
-        """Go to the end of what is there."""
+        """Skip to the current end of the file."""
         self._partial.clear()
         self._offset = self._size()
 
     def lines(self) -> Iterator[bytes]:
-        """What came since the last call, without line ends; an unfinished line waits."""
+        """Yield the new complete lines without line endings. A partial line is buffered."""
         size = self._size()
         if size - self._offset > MAX_BACKLOG_BYTES:
             skipped = size - self._offset - MAX_BACKLOG_BYTES
             self._offset += skipped
             self._partial.clear()
-            yield f"... {skipped} bytes left out here, see {self._path} ...".encode()
+            yield f"... {skipped} bytes skipped, see {self._path} ...".encode()
         if size > self._offset:
             data = self._read(size)
             self._offset += len(data)
@@ -107,7 +104,7 @@ class _Tail:
         yield from self._overlong()
 
     def rest(self) -> Iterator[bytes]:
-        """The unfinished line, if any: no more will come."""
+        """Yield the buffered partial line, if any. Call this when no more output will follow."""
         if self._partial:
             yield bytes(self._partial)
             self._partial.clear()
@@ -127,13 +124,13 @@ class _Tail:
             with self._path.open("rb") as file:
                 file.seek(self._offset)
                 return file.read(size - self._offset)
-        except OSError as error:  # somebody took the file away; that is no reason to stop a job
-            log.warning("a log cannot be shown: %s", error)
+        except OSError as error:  # a deleted log file must not stop the job
+            log.warning("cannot read a worker's log: %s", error)
             return b""
 
     def _size(self) -> int:
         try:
-            return os.stat(self._name).st_size  # many times a second: no Path
+            return os.stat(self._name).st_size  # hot path: avoid Path
         except OSError:
             return self._offset
 
@@ -151,10 +148,10 @@ class _Followed:
 
 
 class Console:
-    """Follows this node's workers. By default rank 0's stdout and everybody's stderr are shown.
+    """Prints the output of this node's workers: by default, rank 0's stdout and every rank's stderr.
 
-    `redirects` takes streams off the console, `tee` puts them on it, both per slot as in torchrun.
-    Raises UsageError when one of them cannot be read.
+    As in torchrun, `redirects` hides streams and `tee` shows them, per slot. Raises UsageError if either is
+    malformed.
     """
 
     def __init__(self, sink: Callable[[ConsoleLine], None], run_dir: Path, tee: str, redirects: str) -> None:
@@ -165,13 +162,13 @@ class Console:
         self._followed: dict[int, _Followed] = {}
 
     async def run(self) -> None:
-        """Show what is new, until cancelled."""
+        """Print new output until cancelled."""
         while True:
             await tick(POLL_INTERVAL_S)
             self.turn()
 
     def follow(self, worker: int, slot: int, *, from_now: bool = False) -> None:
-        """A worker starts; its output is held until its part is known. `from_now`: it runs already."""
+        """Follow a worker, holding its output until its role is known. `from_now` skips existing output."""
         tails = {stream: _Tail(log_path(self._run_dir, worker, stream)) for stream in STREAMS}
         if from_now:
             for tail in tails.values():
@@ -179,12 +176,12 @@ class Console:
         self._followed[worker] = _Followed(worker, slot, tails)
 
     def greeted(self, worker: int) -> None:
-        """It came to init(): its part will be told."""
+        """Note that a worker has called init(), so its role will be known soon."""
         if (followed := self._followed.get(worker)) is not None:
             followed.greeted = True
 
     def promoted(self, worker: int, rank: int | None, generation: int, *, fresh: bool) -> None:
-        """It is a member from here on. In a fresh world its start belongs to the story as well."""
+        """Show a worker that now has a rank. If the generation is `fresh`, show its startup output too."""
         followed = self._followed.get(worker)
         if followed is None:
             return
@@ -195,7 +192,7 @@ class Console:
         followed.rank, followed.generation, followed.show = rank, generation, _Show.SHOWN
 
     def hide(self, worker: int) -> None:
-        """It is a spare that may rehearse, or fenced: from here on its output stays in its own log."""
+        """Stop showing a worker that is fenced, or a spare that may warm up."""
         followed = self._followed.get(worker)
         if followed is not None and followed.show is not _Show.HIDDEN:
             if followed.show is _Show.SHOWN:
@@ -204,7 +201,7 @@ class Console:
             followed.show = _Show.HIDDEN
 
     def ended(self, worker: int, *, failed: bool) -> None:
-        """Its process is gone: the last lines, finished or not. Output held is shown when it failed."""
+        """Flush an exited worker's output, including a partial line. Held output is shown only if it failed."""
         followed = self._followed.pop(worker, None)
         if followed is None:
             return
@@ -214,7 +211,7 @@ class Console:
         self._rest(followed)
 
     def turn(self) -> None:
-        """Show what is new now."""
+        """Print new output."""
         for followed in list(self._followed.values()):
             if (
                 followed.show is _Show.HELD
@@ -226,7 +223,7 @@ class Console:
                 self._show_new(followed)
 
     def _turn(self, followed: _Followed) -> None:
-        """Its part changes: show what is new, and go past what will never be shown."""
+        """Before a role change, print pending output and skip the output that is hidden."""
         if followed.show is _Show.HIDDEN:
             self._skip(followed)
         elif followed.show is _Show.SHOWN:
@@ -273,18 +270,20 @@ class Console:
         )
         try:
             self._sink(shown)
-        except OSError as error:  # whoever read it has gone: the files have everything
-            log.debug("a line could not be shown: %s", error)
+        except OSError as error:  # the console's reader is gone; the log files are still complete
+            log.debug("cannot print a log line: %s", error)
 
 
 def readable(line: bytes) -> str:
-    """Any bytes as one line of text: the last drawing of a progress bar, junk escaped, colours kept."""
+    """Decode a line for display, keeping colours and a progress bar's last state, and escaping control bytes."""
     drawn = line.rstrip(b"\r").rpartition(b"\r")[2]
     return drawn.decode("utf-8", "backslashreplace").translate(_CONTROL)
 
 
 class Shown:
-    """The console of one agent, if it has one. `open` before the first worker."""
+    """Applies worker and generation changes to the console, if there is one. Call `open` before starting
+    workers.
+    """
 
     def __init__(self, config: AgentConfig, announcements: Announcements) -> None:
         self._config = config
@@ -292,27 +291,29 @@ class Shown:
         self._console: Console | None = None
 
     def open(self, spec: JobSpec, run_dir: Path) -> Console | None:
-        """Raises UsageError when the job's -t or -r cannot be read."""
+        """Create the console if configured. Raises UsageError if the job's -t or -r value is malformed."""
         if self._config.console is not None:
             self._console = Console(self._config.console, run_dir, spec.tee, spec.redirects)
         return self._console
 
     def follow(self, worker: int, slot: int, rank: int | None = None) -> None:
-        """A worker starts. The output of one that has a rank is shown from its first line."""
+        """Follow a new worker. If it has a rank, show its output from the first line."""
         if self._console is not None:
             self._console.follow(worker, slot)
             if rank is not None:
                 self._console.promoted(worker, rank, 0, fresh=True)
 
     def adopt(self, worker: Worker) -> None:
-        """A worker runs already: what it writes from now on."""
+        """Follow an adopted worker from its current position."""
         if self._console is not None:
             self._console.follow(worker.number, worker.slot, from_now=True)
             if self._announcements.newest is not None:
                 self.announced(worker.number, self._announcements.newest)
 
     def announced(self, worker: int, announce: Announce) -> None:
-        """Before a worker hears of a generation: what it wrote so far belongs to the one before."""
+        """Update a worker's prefix. Call this before it receives the generation, so older output keeps the
+        old one.
+        """
         if self._console is None:
             return
         generation = announce.generation
@@ -323,16 +324,16 @@ class Shown:
             self._console.hide(worker)
 
     def hide(self, worker: int) -> None:
-        """It is a spare."""
+        """Hide a spare's output."""
         if self._console is not None:
             self._console.hide(worker)
 
     def greeted(self, worker: int) -> None:
-        """It came to init()."""
+        """Note that a worker has called init()."""
         if self._console is not None:
             self._console.greeted(worker)
 
     def ended(self, worker: int, *, failed: bool) -> None:
-        """Its process is gone."""
+        """Flush the output of a worker that has exited."""
         if self._console is not None:
             self._console.ended(worker, failed=failed)

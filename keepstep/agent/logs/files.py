@@ -1,4 +1,4 @@
-"""Where workers' output goes: files that the kernel writes, so that no worker waits for the agent."""
+"""Worker log files. Workers write to them directly, so they never block on the agent."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ STREAMS = ("stdout", "stderr")
 
 
 def log_path(run_dir: Path, worker: int, stream: str) -> Path:
-    """The file that holds all that a worker ever wrote to `stream`."""
+    """Return the path of a worker's log for `stream`."""
     return run_dir / "logs" / f"worker-{worker}.{stream}"
 
 
 def open_logs(run_dir: Path, worker: int) -> tuple[int, int]:
-    """Descriptors for stdout and stderr, appending, so that several writers cannot overwrite each other."""
+    """Open a worker's stdout and stderr logs in append mode, so that concurrent writers cannot overwrite
+    data.
+    """
     (run_dir / "logs").mkdir(parents=True, exist_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
     stdout = os.open(log_path(run_dir, worker, "stdout"), flags, 0o600)
@@ -26,7 +28,7 @@ def open_logs(run_dir: Path, worker: int) -> tuple[int, int]:
 
 
 def tail(path: Path, limit: int) -> bytes:
-    """The last `limit` bytes of a file; empty when there is none."""
+    """Return the last `limit` bytes of a file, or empty bytes if it cannot be read."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -1,9 +1,8 @@
-"""When each piece of a worker's log was written, and which rank it played then: small files beside the log.
+"""Index files that record when each part of a worker's log was written and under which rank.
 
-The log itself stays as the worker wrote it. `worker-7.stdout.times` holds triples (from, up to, Unix time in
-ns): these bytes were first seen then, at most a poll later than they were written. `worker-7.roles` holds
-one line of JSON whenever the worker starts, is given a rank, loses it, or ends. What a full disk does not take
-is written when there is room again.
+The log itself is never modified. `worker-7.stdout.times` holds (start, end, Unix time in ns) triples that say
+when a byte range was first seen, at most one poll after it was written. `worker-7.roles` gets a JSON line
+whenever the worker starts, gains or loses a rank, or exits. Writes that fail on a full disk are retried.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from keepstep.core.types import Generation
 POLL_INTERVAL_S = 0.2
 _ENTRY = struct.Struct("<QQQ")
 _WORD_BYTES = 8
-_LEAST_TIME_NS = 10**17  # 1973: no log is that long, so a time is known by its size
+_LEAST_TIME_NS = 10**17  # 1973; larger than any offset, which distinguishes timestamps from offsets
 
 log = logging.getLogger(__name__)
 
@@ -42,32 +41,32 @@ def roles_path(run_dir: Path, worker: int) -> Path:
 @dataclass(slots=True)
 class _Followed:
     worker: int
-    paths: dict[str, str]  # of its logs
-    seen: dict[str, int] = field(default_factory=dict)  # how long each log is
-    noted: dict[str, int] = field(default_factory=dict)  # up to where its times are written
+    paths: dict[str, str]  # stream -> log path
+    seen: dict[str, int] = field(default_factory=dict)  # stream -> log size
+    noted: dict[str, int] = field(default_factory=dict)  # stream -> end of the indexed range
     rank: int | None = None
     generation: int | None = None
 
 
 class LogTimes:
-    """Follows the logs of this node's living workers. `living`: their numbers and slots."""
+    """Indexes the logs of this node's live workers. `living` returns their numbers and slots."""
 
     def __init__(self, node: str, run_dir: Path, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
         self._node = node
         self._run_dir = run_dir
         self._living = living
         self._followed: dict[int, _Followed] = {}
-        self._owed: dict[Path, bytes] = {}  # lines of roles that found no room yet
+        self._owed: dict[Path, bytes] = {}  # role lines that are not written yet
         self._complained = False
 
     async def run(self) -> None:
-        """Look at every log, until cancelled."""
+        """Poll the logs until cancelled."""
         while True:
             self.turn()
             await tick(POLL_INTERVAL_S)
 
     def turn(self) -> None:
-        """Note what is new now."""
+        """Index new output."""
         for worker, slot in self._living():
             if worker not in self._followed:
                 self._follow(worker, slot)
@@ -77,7 +76,9 @@ class LogTimes:
             self._pay(path)
 
     def announced(self, generation: Generation) -> None:
-        """Before workers hear of a generation: what they wrote so far belongs to the one before."""
+        """Record rank changes. Call this before the workers receive the generation, so older output keeps its
+        rank.
+        """
         self.turn()
         for followed in self._followed.values():
             rank = generation.rank_of(followed.worker)
@@ -89,7 +90,7 @@ class LogTimes:
                 self._note_role(followed, {**role, "fresh": generation.fresh})
 
     def ended(self, worker: int, how: str) -> None:
-        """Its process is gone: nothing more will come."""
+        """Index an exited worker's remaining output and record its exit."""
         followed = self._followed.pop(worker, None)
         if followed is not None:
             self._note_growth(followed)
@@ -100,7 +101,7 @@ class LogTimes:
             worker, {stream: str(log_path(self._run_dir, worker, stream)) for stream in STREAMS}
         )
         for stream in STREAMS:
-            # After an agent's restart: what was noted before stays, the rest counts from here.
+            # After an agent restart, continue from the end of the existing index.
             times = Times(times_path(self._run_dir, worker, stream))
             followed.seen[stream] = followed.noted[stream] = times.end()
             times.close()
@@ -132,18 +133,18 @@ class LogTimes:
         except OSError as error:  # a full disk
             if not self._complained:
                 self._complained = True
-                log.warning("times of log lines cannot be written: %s", error)
+                log.warning("cannot write the log index: %s", error)
             return False
         return True
 
 
 class Times:
-    """The times of one log, looked up by offset or by time without reading the whole index."""
+    """Looks up a log's timestamps by offset or by time without reading the whole index."""
 
     def __init__(self, path: Path) -> None:
         self._file: BinaryIO | None = None
         self._count = 0
-        self._cached: tuple[int, int, int] | None = None  # from, up to, time
+        self._cached: tuple[int, int, int] | None = None  # start, end, time
         try:
             self._file = path.open("rb")
             self._count = os.fstat(self._file.fileno()).st_size // _ENTRY.size
@@ -157,7 +158,7 @@ class Times:
             self._file.close()
 
     def at(self, offset: int) -> int:
-        """When the byte at `offset` was first seen; now, for one that nobody has noted yet."""
+        """Return when the byte at `offset` was first seen, or the current time if it is not indexed yet."""
         if self._cached is None or not self._cached[0] <= offset < self._cached[1]:
             number = self._last(lambda entry: entry[0] <= offset)
             if number is None:
@@ -171,13 +172,13 @@ class Times:
         return self._cached[2]
 
     def offset_since(self, since_ns: int) -> int:
-        """Where the first piece begins that was seen at `since_ns` or later."""
+        """Return the offset of the first range seen at or after `since_ns`."""
         number = self._last(lambda entry: entry[2] < since_ns)
         following = 0 if number is None else number + 1
         return self._entry(following)[0] if following < self._count else self.end()
 
     def end(self) -> int:
-        """Up to where the log has its times."""
+        """Return the end of the indexed range."""
         return self._entry(self._count - 1)[1] if self._count else 0
 
     def _last(self, fits: Callable[[tuple[int, int, int]], bool]) -> int | None:
@@ -192,14 +193,15 @@ class Times:
 
     def _entry(self, number: int) -> tuple[int, int, int]:
         found = self._whole_entry(number)
-        assert found is not None  # the last one that counts is whole
+        assert found is not None  # `_count` excludes trailing partial entries
         return found
 
     def _whole_entry(self, number: int) -> tuple[int, int, int] | None:
-        """The first whole entry from the place of this number on.
+        """Return the first complete entry at or after this position.
 
-        Earlier versions left a torn one where the disk was full, and all that followed lay beside its place. Pages
-        hold whole words, so one is found again by its third word, the only one that can be a time.
+        Earlier versions left a partial entry on a full disk, which misaligned all later entries. Such a write
+        ends on a word boundary, so entries can be found by their third word, the only one large enough to be
+        a timestamp.
         """
         assert self._file is not None
         at = number * _ENTRY.size
@@ -212,7 +214,7 @@ class Times:
 
 
 def _append_whole(path: Path, data: bytes) -> None:
-    """All of it or nothing. Raises OSError."""
+    """Append all of `data` or none of it. Raises OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     try:
         size = os.fstat(descriptor).st_size
@@ -225,6 +227,6 @@ def _append_whole(path: Path, data: bytes) -> None:
 
 def _size(path: str) -> int:
     try:
-        return os.stat(path).st_size  # many times a second: no Path
+        return os.stat(path).st_size  # hot path: avoid Path
     except OSError:
         return 0

@@ -1,7 +1,7 @@
-"""Reads workers' logs as one story: lines with their time and rank, merged over workers, a batch at a time.
+"""Reads the workers' logs in batches, merged by time and labelled with ranks.
 
-Nothing is held in memory beyond one line of each file and the batch. Where it goes on is told by the
-cursors, one offset for each file. It reads files only: it needs no agent.
+Only the batch and one line per file are held in memory. Cursors, one offset per file, say where to resume. No
+running agent is needed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LOG_NAME = re.compile(r"worker-(\d+)\.(stdout|stderr)")
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What a worker was from the offsets on: `event` is "starts", "plays" or "ended"."""
+    """A worker's role from `offsets` onward. `event` is "starts", "plays" (its rank changed) or "ended"."""
 
     event: str
     time_ns: int
@@ -41,7 +41,7 @@ class Role:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line of one worker. Sorts by time; `note`: no output, but a change of the rank's player."""
+    """One log line. If `note` is set, it describes a role change and is not worker output."""
 
     time_ns: int
     worker: int
@@ -66,7 +66,7 @@ class Line:
 
     @classmethod
     def from_list(cls, value: list[Any]) -> Line:
-        """Raises ValueError or TypeError for anything that is no line."""
+        """Parse the result of `to_list`. Raises ValueError or TypeError if it is malformed."""
         time_ns, worker, stream, text, rank, generation, node, note = value
         return cls(
             int(time_ns),
@@ -82,7 +82,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Query:
-    """Which lines. `whole`: leave an unfinished last line for later (somebody follows)."""
+    """A filter for log lines. `whole` holds back a partial last line, for following a log."""
 
     rank: int | None = None
     node: str | None = None
@@ -91,7 +91,7 @@ class Query:
 
 
 def query_from(about: Mapping[str, Any]) -> Query:
-    """A query out of JSON. Raises ValueError or TypeError."""
+    """Parse a query from JSON. Raises ValueError or TypeError."""
     rank, node = about.get("rank"), about.get("node")
     return Query(
         rank=None if rank is None else int(rank),
@@ -103,7 +103,7 @@ def query_from(about: Mapping[str, Any]) -> Query:
 
 @dataclass(slots=True)
 class Batch:
-    """Some lines in order; `more`: there are more to be had at once, with these cursors."""
+    """Log lines in order. If `more` is set, reading from `cursors` returns further lines immediately."""
 
     lines: list[Line]
     cursors: dict[str, int]
@@ -111,7 +111,7 @@ class Batch:
 
 
 def read_roles(run_dir: Path, worker: int) -> list[Role]:
-    """What a worker was, oldest first; a torn line is left out."""
+    """Return a worker's roles, oldest first, skipping truncated lines."""
     try:
         text = roles_path(run_dir, worker).read_text(errors="replace")
     except OSError:
@@ -119,7 +119,7 @@ def read_roles(run_dir: Path, worker: int) -> list[Role]:
     roles = []
     for raw in text.splitlines():
         try:
-            # Earlier versions went on behind a line that a full disk had torn.
+            # Earlier versions appended directly after a line that a full disk had truncated.
             value = json.loads(raw[max(raw.rfind('{"time_ns"'), 0) :])
             roles.append(
                 Role(
@@ -139,7 +139,7 @@ def read_roles(run_dir: Path, worker: int) -> list[Role]:
 
 
 def workers_with_logs(run_dir: Path) -> list[int]:
-    """Every worker that left a log here."""
+    """Return the workers that have a log in this run directory."""
     try:
         names = os.listdir(run_dir / "logs")
     except OSError:
@@ -150,7 +150,7 @@ def workers_with_logs(run_dir: Path) -> list[int]:
 def read_batch(
     run_dir: Path, query: Query, cursors: Mapping[str, int], workers: Sequence[int] | None = None
 ) -> Batch:
-    """The next lines after `cursors` (none: from the start, or from `since_ns`). `workers`: None for all."""
+    """Return the lines after `cursors`, or from `query.since_ns` without cursors. `workers` defaults to all."""
     sources: list[_LogFile | _Roles] = []
     for worker in workers_with_logs(run_dir) if workers is None else workers:
         roles = read_roles(run_dir, worker)
@@ -192,13 +192,13 @@ def _keyed(
 ) -> Iterator[tuple[int, int, int, Line, int]]:
     newest_ns = 0
     for count, (line, end) in enumerate(source.lines(query, cursor)):
-        newest_ns = max(newest_ns, line.time_ns)  # a clock that was set back must not break the order
+        newest_ns = max(newest_ns, line.time_ns)  # keep the order even if the clock was set back
         yield newest_ns, number, count, line, end
     source.exhausted = True
 
 
 class _LogFile:
-    """One stream of one worker. `begun`, `position`: from where, and up to where, it was read."""
+    """One stream of one worker. `begun` and `position` delimit the range that has been read."""
 
     def __init__(self, run_dir: Path, worker: int, stream: str, roles: list[Role]) -> None:
         self.name = f"{worker}.{stream}"
@@ -219,7 +219,7 @@ class _LogFile:
             self._file.close()
 
     def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[Line, int]]:
-        """The lines asked for, each with the offset after it."""
+        """Yield each matching line with its end offset."""
         self.position = cursor or 0
         if cursor is None and query.since_ns:
             self.position = self._times.offset_since(query.since_ns)
@@ -257,9 +257,9 @@ class _LogFile:
 
 
 def _parts(roles: list[Role], stream: str) -> list[tuple[int, int | None, Role | None]]:
-    """A log by what its worker was: from, up to (None: the end), and the part played there (None: none).
+    """Split a log into (start, end, role) ranges. The last end is None, and so is the role without a rank.
 
-    In a fresh world a worker's start belongs to the story of its rank as well.
+    In a fresh generation, a worker's startup output is attributed to its first rank.
     """
     plays = [role for role in roles if role.event == "plays"]
     first = plays[0] if plays and plays[0].fresh else None
@@ -270,7 +270,7 @@ def _parts(roles: list[Role], stream: str) -> list[tuple[int, int | None, Role |
 
 
 class _Roles:
-    """Who played the rank, told as lines between the others. `position` counts the roles told."""
+    """Presents a worker's role changes as log lines. `position` counts the roles read so far."""
 
     def __init__(self, worker: int, roles: list[Role]) -> None:
         self.name = f"{worker}.roles"
@@ -280,7 +280,7 @@ class _Roles:
         self._roles = roles
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, as no file is open."""
 
     def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[Line, int]]:
         node = next((role.node for role in self._roles if role.node), "")
@@ -298,9 +298,9 @@ class _Roles:
             elif role.event != "plays" or before == played:
                 continue
             elif played is None:
-                text = f"{who} has lost rank {before} with generation {role.generation}"
+                text = f"{who} lost rank {before} in generation {role.generation}"
             else:
-                text = f"{who} plays rank {played} from generation {role.generation} on"
+                text = f"{who} runs rank {played} from generation {role.generation}"
             rank = before if played is None else played
             line = Line(role.time_ns, self._worker, "", text, rank, role.generation, node, note=True)
             yield line, number

@@ -1,7 +1,7 @@
-"""The last lines of this node's logs, few enough to be kept elsewhere when the node is gone.
+"""The last lines of this node's logs, small enough to store elsewhere in case the node is lost.
 
-Of the workers that played a rank, and of those that failed before they had one. Secrets are taken out, as from
-evidence: these lines leave the node unasked.
+They cover workers that ran a rank or failed before getting one. Secrets are redacted because these lines
+leave the node automatically.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
 
-MOST_WORKERS = 32  # the newest
-MOST_LINES = 200  # of each stream
+MOST_WORKERS = 32  # the most recent ones
+MOST_LINES = 200  # per stream
 MOST_BYTES = 16 << 10
 MOST_BATCHES = 8
-_LINE_END = re.compile(rb"[\r\n]")  # a progress bar draws for hours without a newline
+_LINE_END = re.compile(rb"[\r\n]")  # a progress bar can go hours without a newline
 
 
 def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
-    """By time; empty when no worker of this node has anything to tell."""
+    """Return the last lines of this node's workers in time order."""
     found = [number for number in workers_with_logs(run_dir) if _tells(read_roles(run_dir, number), node)]
     workers = found[-MOST_WORKERS:]
     cursors = {
@@ -43,7 +43,7 @@ def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
 
 
 def _tells(roles: Sequence[Role], node: str) -> bool:
-    """Whether a worker of this node had a rank, or ended otherwise than well."""
+    """Return whether a worker ran on this node and either had a rank or exited abnormally."""
     return any(role.node == node for role in roles) and any(
         role.rank is not None if role.event == "plays" else role.how not in ("", "exit code 0")
         for role in roles
@@ -51,7 +51,7 @@ def _tells(roles: Sequence[Role], node: str) -> bool:
 
 
 def _begin(path: Path) -> int:
-    """Where the last lines begin. One whose beginning is cut stays away: it may begin with half a secret."""
+    """Return the offset of the last lines, skipping a truncated line that could expose part of a secret."""
     try:
         with path.open("rb") as file:
             begin = max(0, file.seek(0, os.SEEK_END) - MOST_BYTES)

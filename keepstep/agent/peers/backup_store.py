@@ -1,8 +1,8 @@
-"""The records of other nodes' ranks, kept in this agent's memory so that the loss of a node costs none.
+"""In-memory backups of other nodes' state records, so that losing a node loses no per-rank state.
 
-By rank and player: the newest three steps of each, and of a player that was replaced until its successor
-has newer ones. What is kept for whom is the controller's affair (Announce.keepers); this takes what comes.
-It does not outlive the agent's process: an agent that comes back is sent the newest records again.
+The latest three steps are kept per rank and worker. A replaced worker's records stay until its replacement
+has sent newer ones. The controller assigns backup nodes (`Announce.keepers`). The store is not persisted:
+workers resend their latest records to a restarted agent.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.chunks import digests_of
 
 KEPT_STEPS = 3
-# As far ahead as a successor's record must be before those of the player before it are dropped.
+# How many steps ahead a replacement must be before its predecessor's records are dropped.
 SUPERSEDED_STEPS = 2
 MAX_KEPT_BYTES = 4 << 30
 
@@ -24,7 +24,7 @@ _StepKey = tuple[int, str]
 
 @dataclass(slots=True)
 class _Player:
-    """What one worker sent, oldest step first."""
+    """The records from one worker, oldest step first."""
 
     generation: int = 0
     newest_step: int = -1
@@ -36,10 +36,11 @@ class _Player:
 
 
 class KeptRecords:
-    """Bounded memory of records. `keep` says whether there was room.
+    """A size-limited store of state records.
 
-    `standing(rank, worker, claimed)`: the generation of a player, given what it says itself. Below 0 it is not known to
-    play that rank (yet): what it sent is kept, and costs nobody else a record.
+    `generation_of(rank, worker, claimed)` returns the generation in which a worker ran the rank, given the
+    one it claims. A negative result means that the worker is not yet known to run the rank. Its records are
+    stored but never evict others.
     """
 
     def __init__(
@@ -56,16 +57,19 @@ class KeptRecords:
 
     @property
     def bytes(self) -> int:
-        """Memory that the records take."""
+        """The total size of the stored records."""
         return self._bytes
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """Whose records lie here."""
+        """The ranks that have records here."""
         return tuple(sorted(self._ranks))
 
     def keep(self, worker: int, record: RecordSent) -> bool:
-        """Take a record; it replaces its namesake. False when it belongs to another world, or there is no room."""
+        """Store a record, replacing one with the same step, lineage and kind.
+
+        Returns False if the record predates the last full restart or there is no room for it.
+        """
         if record.generation < self._fresh_since:
             return False
         player = self._ranks.get(record.rank, {}).get(worker)
@@ -83,7 +87,7 @@ class KeptRecords:
             return False
         players = self._ranks.setdefault(record.rank, {})
         player = players.setdefault(worker, player or _Player())
-        kinds = player.steps.pop(key, {})  # written last: it is the newest now
+        kinds = player.steps.pop(key, {})  # reinsert so that it becomes the latest
         kinds[record.kind] = record
         player.steps[key] = kinds
         self._bytes += growth
@@ -96,9 +100,9 @@ class KeptRecords:
         return True
 
     def announce(self, generation: int, fresh: bool, published: int) -> None:
-        """A new generation: drop what belongs to another world, and what `published` has left behind.
+        """Drop the records that predate a full restart or the step `published`.
 
-        Every rank holds step `published`, so no record of an earlier one can be wanted again.
+        Every rank has reached `published`, so earlier records are never needed again.
         """
         if fresh:
             self._fresh_since = max(self._fresh_since, generation)
@@ -107,9 +111,10 @@ class KeptRecords:
         )
 
     def of_rank(self, rank: int) -> list[tuple[int, int, RecordSent, bool]]:
-        """(worker, generation, record, final) of every record of a rank, the newest player's first.
+        """Return (worker, generation, record, final) for each record of a rank, most recent worker first.
 
-        `final`: the same worker sent a later step, so nothing about this one can be missing here.
+        `final` means that no better record for that step can follow, usually because the worker sent a later
+        step.
         """
         found = []
         players = self._ranks.get(rank, {})

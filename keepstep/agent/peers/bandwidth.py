@@ -1,9 +1,9 @@
-"""How fast this node reaches another one: a listener for one connection, and the sender to it.
+"""Measures latency and bandwidth between two nodes.
 
-The controller brings the two together: it asks one agent to listen ("link.listen", with a secret of its own for
-this one measurement) and another to send ("link.send"). Both end within seconds, whatever the other does. The
-port is any free one, as the ports of the ranks' own groups are. Where the job speaks TLS the measurement does, too:
-it then tells how fast a state can be copied.
+The controller asks one agent to listen ("link.listen", with a one-time secret) and another to send
+("link.send"). Each side times out within seconds on its own. The listener uses an ephemeral port, like the
+ranks' process groups. If the job uses TLS, so does the measurement, which then reflects the speed of a state
+transfer.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ MAX_LISTENERS = 4
 PINGS = 16
 SECRET_BYTES = 32
 _CHUNK = bytes(1 << 18)
-_LAST = b"."  # after zeros only: TLS, unlike TCP, knows no end of one direction
+_LAST = b"."  # ends the zero bytes, since TLS has no half-close
 _COUNT = struct.Struct("<Q")
 
 
 class Measuring:
-    """Answers the questions of measurement for one node. `advertise`: the address that it listens on."""
+    """Serves one node's measurement RPCs. `advertise` is the address to listen on."""
 
     def __init__(self, advertise: str, tls: TlsFiles | None = None) -> None:
         self._advertise = advertise
@@ -44,7 +44,7 @@ class Measuring:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def answer(self, questions: Questions) -> None:
-        """Offer the answers."""
+        """Register the RPC handlers."""
         questions.add("link.listen", self._listen)
         questions.add("link.send", self._send)
         questions.add("clock", self._clock)
@@ -57,7 +57,7 @@ class Measuring:
         if len(secret) != SECRET_BYTES:
             raise UsageError(f"the secret has {len(secret)} bytes, not {SECRET_BYTES}")
         if self._open >= MAX_LISTENERS:
-            raise UsageError("this node is being measured already")
+            raise UsageError("this node is already being measured")
         family = socket.AF_INET6 if ":" in self._advertise else socket.AF_INET
         listener = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -89,7 +89,7 @@ class Measuring:
 
 
 def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: TlsFiles | None) -> None:
-    """Serve the first connection that knows the secret; strangers are hung up on."""
+    """Serve the first connection that presents the secret, and close all others."""
     context = None if tls is None else tls.server()
     while (left_s := deadline_s - time.monotonic()) > 0:
         listener.settimeout(left_s)
@@ -119,7 +119,7 @@ def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> b
 def _send(
     place: tuple[str, int], secret: bytes, most: int, seconds: float, tls: TlsFiles | None
 ) -> dict[str, float]:
-    """Latency as the fastest of PINGS round trips, halved by nobody; throughput until the last byte is confirmed."""
+    """Measure the fastest of PINGS full round trips, then the throughput until the last byte is confirmed."""
     plain = socket.create_connection(place, CONNECT_TIMEOUT_S)
     with plain if tls is None else tls.client().wrap_socket(plain) as connection:
         connection.settimeout(seconds + CONNECT_TIMEOUT_S)
@@ -139,7 +139,7 @@ def _send(
         (arrived,) = _COUNT.unpack(_exactly(connection, _COUNT.size))
         took_s = time.perf_counter() - started_s
         if arrived != count + len(_LAST):
-            raise UsageError(f"of {count + len(_LAST)} bytes {arrived} arrived")
+            raise UsageError(f"sent {count + len(_LAST)} bytes but {arrived} arrived")
         return {"bytes": count, "seconds": took_s, "latency_s": latency_s}
 
 
@@ -148,6 +148,6 @@ def _exactly(connection: socket.socket, count: int) -> bytes:
     while len(data) < count:
         part = connection.recv(count - len(data))
         if not part:
-            raise ConnectionError("the other side hung up")
+            raise ConnectionError("the peer closed the connection")
         data += part
     return data

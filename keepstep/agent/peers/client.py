@@ -1,6 +1,6 @@
-"""Calling another node's agent: one connection, one question, one answer; or just: does it listen?
+"""Requests and reachability probes to other agents.
 
-Every call has one deadline for all of it. It does not know what the questions mean.
+Each request uses its own connection and has one overall deadline.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
 
-KNOCKS, LAST_LOOK_S = 3, 0.02  # of a probe
+KNOCKS, LAST_LOOK_S = 3, 0.02
 CALL_FAILURES = (OSError, TimeoutError, WireError, ValueError, asyncio.IncompleteReadError)
 
 
@@ -31,7 +31,7 @@ async def call(
     timeout_s: float,
     tls: ssl.SSLContext | None = None,
 ) -> Any:
-    """The answer to `message`. Raises one of CALL_FAILURES."""
+    """Send `message` and return the reply. Raises one of CALL_FAILURES."""
     async with asyncio.timeout(timeout_s):
         host, port = parse_address(address)
         reader, writer = await asyncio.open_connection(host, port, ssl=tls)
@@ -45,7 +45,7 @@ async def call(
             if isinstance(welcome, Fenced):
                 raise WireError(welcome.reason)
             if not isinstance(welcome, PeerWelcome):
-                raise WireError(f"{type(welcome).__name__} is no answer to a hello")
+                raise WireError(f"expected PeerWelcome, got {type(welcome).__name__}")
             await write_frame(writer, encode(message))
             return decode(await _frame(reader))
         finally:
@@ -55,13 +55,13 @@ async def call(
 
 
 async def probe(address: str, timeout_s: float) -> str:
-    """ "reached" (its listener accepted), "refused" (the machine answers, no agent listens), or "silent".
+    """Return "reached" (connected), "refused" (the host is up but no agent listens) or "silent".
 
-    It knocks several times: a packet may be lost, and a network that is back meanwhile shall be found out.
+    Makes several attempts, in case a packet is lost or the network recovers in the meantime.
     """
     try:
         host, port = parse_address(address)
-    except ValueError:  # nobody knows where it listens
+    except ValueError:  # the address is unknown
         return "silent"
     until_s = time.monotonic() + timeout_s
     knocks = {asyncio.create_task(_knock(host, port, n * timeout_s / KNOCKS)) for n in range(KNOCKS)}
@@ -69,7 +69,7 @@ async def probe(address: str, timeout_s: float) -> str:
     try:
         while waiting:
             left_s = until_s - time.monotonic()
-            # A last look when time is up: a process that stood still has yet to hear what was answered.
+            # Wait briefly even after the deadline. If this process was paused, a reply may be pending.
             done, waiting = await asyncio.wait(
                 waiting, timeout=max(left_s, LAST_LOOK_S), return_when=asyncio.FIRST_COMPLETED
             )
@@ -89,7 +89,7 @@ async def _knock(host: str, port: int, after_s: float) -> str:
         _, writer = await asyncio.open_connection(host, port)
     except (ConnectionRefusedError, ConnectionResetError):
         return "refused"
-    except OSError:  # no route, or no answer
+    except OSError:  # no route or no response
         return "silent"
     writer.transport.abort()
     return "reached"

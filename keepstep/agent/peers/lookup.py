@@ -1,7 +1,7 @@
-"""What a replacement asks for, wherever in the cluster it lies: the record that fits, or the rank's journal.
+"""Finds the state record or replay log that a replacement needs, anywhere in the cluster.
 
-This node's own memory first; then all other agents at once, one deadline for all of them. The best answer
-wins, by the same order wherever it lies. It stops early when nothing better can come.
+The lookup checks this node first, then queries all other agents in parallel under one deadline. Results are
+ranked the same way regardless of location, and the search stops early once no better result is possible.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
 
 DEADLINE_S = 1.0
-# After the first record that fits: a living agent answers within milliseconds, a lost node never does.
+# How long to keep waiting after the first match. A live agent replies within milliseconds, a lost node never.
 GRACE_S = 0.25
 MAX_CALLS = 64
 
 
 class Fetching:
-    """Answers one node's workers. `node` is this node's name."""
+    """Serves the Fetch requests of this node's workers."""
 
     def __init__(
         self,
@@ -46,7 +46,9 @@ class Fetching:
         self._calls = asyncio.Semaphore(MAX_CALLS)
 
     async def fetch(self, worker: int, fetch: Fetch, own_address: str = "") -> Fetched:
-        """The answer to `worker`; `detail` tells what a record is and where it lay, or why there is none."""
+        """Return the reply for `worker`. Its `detail` describes the record and its location, or why none was
+        found.
+        """
         if fetch.what == "journal":
             return await self._journal(fetch)
         search = _Search(self._records.find(fetch.rank, fetch.lineage), set(self._records.steps(fetch.rank)))
@@ -71,9 +73,9 @@ class Fetching:
                     data = answer.data
                     self._journals.adopt(fetch.rank, data, whole=whole)
                     break
-        detail = "" if data is not None else f"no journal of rank {fetch.rank} is kept on this node"
+        detail = "" if data is not None else f"no replay log of rank {fetch.rank} is stored on this node"
         if data is None and self._others():
-            detail = f"no journal of rank {fetch.rank} is kept on any node"
+            detail = f"no replay log of rank {fetch.rank} is stored on any node"
         return Fetched(request=fetch.request, data=data, detail=detail)
 
     def _question(self, fetch: Fetch) -> PeerFetch:
@@ -85,7 +87,7 @@ class Fetching:
         )
 
     def _others(self) -> Mapping[str, str]:
-        """The other agents, by node; those that keep records first."""
+        """Return the other agents' addresses by node, backup nodes first."""
         newest = self._announcements.newest
         if newest is None:
             return {}
@@ -96,7 +98,7 @@ class Fetching:
     async def _ask_all(
         self, question: PeerFetch, satisfied: Callable[[], bool]
     ) -> AsyncIterator[tuple[str, PeerFetched | None]]:
-        """Every other agent's answer as it comes, None for one that gives none; ends at the deadline."""
+        """Yield each agent's reply as it arrives, or None for an agent that fails or misses the deadline."""
         deadline_s = time.monotonic() + DEADLINE_S
         tasks = {
             asyncio.create_task(self._ask(peer, question)): node for node, peer in self._others().items()
@@ -134,17 +136,17 @@ class Fetching:
 
     def _explain(self, fetch: Fetch, search: _Search) -> str:
         if not self._announcements.players(fetch.rank):
-            return f"rank {fetch.rank} was never played in this world"
+            return f"no worker has run rank {fetch.rank} since the last full start"
         where = "on any node" if self._others() else "on this node"
-        kept = f"kept are steps {sorted(search.steps)}" if search.steps else f"none is kept {where}"
-        unheard = f" (no answer from {', '.join(sorted(search.silent))})" if search.silent else ""
-        lineage = fetch.lineage or "of the start"
-        return f"no record of rank {fetch.rank} fits the lineage {lineage}: {kept}{unheard}"
+        kept = f"stored steps are {sorted(search.steps)}" if search.steps else f"none is stored {where}"
+        unheard = f" (no reply from {', '.join(sorted(search.silent))})" if search.silent else ""
+        lineage = fetch.lineage or "(initial)"
+        return f"no state record of rank {fetch.rank} matches lineage {lineage}: {kept}{unheard}"
 
 
 @dataclass
 class _Search:
-    """The best record so far, and what else was seen."""
+    """The best record so far, the steps seen and the nodes that did not reply."""
 
     best: Found | None
     steps: set[int]
@@ -154,7 +156,7 @@ class _Search:
         return self.best is not None
 
     def ended(self, predecessor: int | None) -> bool:
-        """Whether the best is all that the asking worker's predecessor can have left anywhere."""
+        """Return whether the best record is the predecessor's final one, so that no better one can exist."""
         return self.best is not None and self.best.final and self.best.worker == predecessor
 
     def take(self, node: str, answer: PeerFetched | None) -> None:

@@ -1,6 +1,7 @@
-"""Whether this node still reaches others: the controller may hear it by another network than the ranks use.
+"""Checks that this node can reach other nodes, whose network may differ from the controller's.
 
-It knocks at the keeper of its records, and says nothing while that answers. What follows is `keepstep.core.detection.partition`'s affair.
+The agent probes its backup node and reports nothing while the probes succeed.
+`keepstep.core.detection.partition` acts on the reports.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ PAUSE_S = 0.5
 async def keep_knocking(
     node: str, announcements: Announcements, send: Callable[[ReachabilityChanged], None]
 ) -> None:
-    """Until cancelled: tell of each knock that nobody answers, and of the first behind them that somebody does."""
+    """Report each failed probe and the first successful one after a failure. Runs until cancelled."""
     missed = False
     while True:
         await asyncio.sleep(PAUSE_S - missed * ASKING_S)
         if (newest := announcements.newest) is None:
             continue
         address = newest.peers.get(newest.keepers.get(node, ""))
-        if address is None and missed:  # it has lost its ranks, and its keeper with them
+        if address is None and missed:  # the node lost its ranks, and with them its backup node
             others = [peer for name, peer in newest.peers.items() if name != node]
             address = random.choice(others) if others else None
         if address is not None:

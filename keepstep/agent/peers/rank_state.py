@@ -1,7 +1,6 @@
-"""What of a rank's records lies on this node: in the pages of its workers, and kept for other nodes.
+"""Finds a rank's state records on this node, in workers' shared memory or in backups for other nodes.
 
-Local memory only: it reads pages, and answers this node's workers and other agents alike. Who asks, and what
-lies elsewhere, it does not know.
+This serves both local workers and other agents, and never uses the network.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from keepstep.wire.shared_memory import Page
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """One record that fits. `node`: where it lies, "" for here; the rest as in PeerFetched."""
+    """A matching state record. `node` is its location ("" for this node). Other fields are as in PeerFetched."""
 
     kind: str
     step: int
@@ -31,18 +30,21 @@ class Found:
 
     @property
     def order(self) -> tuple[bool, bool, int, bool, int]:
-        """The least is the best. A record of the step's start also holds what the block's end changed: it
-        comes first wherever it lies. Among equals the newest player's counts, then what is surely its last. What came of
-        a worker that is not known to have played the rank comes last."""
+        """The sort key, with the best record lowest.
+
+        A "start" record is preferred because it includes the changes made at the end of the step block. Ties
+        go to the most recent worker, then to a final record. Records from a worker that is not known to have
+        run the rank come last.
+        """
         return (self.played < 0, self.kind != "start", -self.played, not self.final, -self.sequence)
 
     def describe(self) -> str:
         where = f" on {self.node}" if self.node else ""
-        return f"{self.kind} of step {self.step}, kept by worker {self.worker}{where}"
+        return f"{self.kind} of step {self.step}, saved by worker {self.worker}{where}"
 
 
 class Records:
-    """Finds records of ranks. `page_of`: the page of a local worker, living or dead."""
+    """Looks up state records. `segment_of` returns the segment of a local worker, live or dead."""
 
     def __init__(
         self, announcements: Announcements, page_of: Callable[[int], Page | None], kept: KeptRecords
@@ -52,7 +54,7 @@ class Records:
         self._kept = kept
 
     def find(self, rank: int, lineage: str) -> Found | None:
-        """The best record that fits the lineage here."""
+        """Return the best local record with this lineage."""
         fitting = [found for found in self._all(rank) if found[0] == lineage]
         return min((found for _, found in fitting), key=lambda found: found.order, default=None)
 
@@ -68,11 +70,11 @@ class Records:
         return None
 
     def steps(self, rank: int) -> tuple[int, ...]:
-        """The steps of all records of a rank that lie here, whatever their lineage."""
+        """Return the steps of all local records of a rank, regardless of lineage."""
         return tuple(sorted({found.step for _, found in self._all(rank)}))
 
     def answer(self, fetch: PeerFetch) -> PeerFetched:
-        """To another agent. What this node knows of an earlier world than the asking one's says nothing."""
+        """Reply to another agent. Returns no record if this node has missed a full restart."""
         if fetch.fresh_since > self._announcements.fresh_since and self._announcements.newest is not None:
             return PeerFetched(data=None)
         found = self.find(fetch.rank, fetch.lineage)
@@ -88,7 +90,7 @@ class Records:
         )
 
     def _all(self, rank: int) -> list[tuple[str, Found]]:
-        """(lineage, record) of everything about a rank."""
+        """Return (lineage, record) for every local record of a rank."""
         known = self._announcements
         every = [
             (
@@ -99,7 +101,7 @@ class Records:
                     worker=worker,
                     played=known.played_in(rank, worker),
                     sequence=record.sequence,
-                    final=True,  # a page holds all that its worker wrote
+                    final=True,  # a segment holds everything that its worker wrote
                     data=record.payload,
                 ),
             )

@@ -1,7 +1,7 @@
-"""What ranks heard from their peers during setup, kept for whoever takes the rank; a copy lies on another node.
+"""Stores replay logs, the results of a rank's setup collectives, for the rank's replacement.
 
-The journals of this node's ranks are handed to the agent that keeps their records, and again when that is
-another one. It does not know what a journal says.
+The logs of this node's ranks are copied to its backup node, and again whenever the backup node changes. Their
+content is opaque here.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ log = logging.getLogger(__name__)
 class _Kept:
     data: bytes
     fresh_since: int
-    own: bool  # of a rank that lives (or lived) on this node: to be handed over
+    own: bool  # the rank runs or ran on this node, so the log must be backed up
     whole: bool = False
 
 
 class Journals:
-    """The journals on one node. `run` hands them over until cancelled."""
+    """The replay logs on one node. `run` backs them up until cancelled."""
 
     def __init__(
         self, node: str, token: str, announcements: Announcements, tls: ssl.SSLContext | None = None
@@ -46,12 +46,12 @@ class Journals:
         self._announcements = announcements
         self._tls = tls
         self._kept: dict[int, _Kept] = {}
-        self._handed: dict[int, tuple[str, int]] = {}  # rank -> keeper's address, hash of what it was given
+        self._handed: dict[int, tuple[str, int]] = {}  # rank -> (backup address, hash of the log sent)
         self._changed = asyncio.Event()
         self._folder: Path | None = None
 
     def keep_in(self, folder: Path) -> None:
-        """Keep them in this folder too, for the agent after this one; those that lie there are taken up."""
+        """Load the logs in `folder` and persist future ones there for the next agent."""
         for file in folder.glob(f"{_FILE}*"):
             head, _, data = file.read_bytes().partition(b"\n")
             self._kept[int(file.name.removeprefix(_FILE))] = _Kept(data, **json.loads(head))
@@ -59,16 +59,16 @@ class Journals:
         self._changed.set()
 
     def keep(self, rank: int, data: bytes, *, whole: bool = False) -> None:
-        """A worker of this node tells its rank's journal; the newest replaces the one before."""
+        """Store a local worker's replay log, replacing the rank's previous one."""
         self._put(rank, _Kept(data, self._announcements.fresh_since, own=True, whole=whole))
         self._changed.set()
 
     def adopt(self, rank: int, data: bytes, *, whole: bool) -> None:
-        """A rank is about to be taken over by a worker of this node, or just rehearsed."""
+        """Store the fetched log of a rank that a local worker is about to take over or warm up for."""
         self.keep(rank, data, whole=whole)
 
     def take(self, handed: PeerReplayLog) -> None:
-        """Another node's agent hands one over."""
+        """Store a backup sent by another agent."""
         old = self._kept.get(handed.rank)
         if old is not None and (
             old.fresh_since > handed.fresh_since or (old.own and (old.whole or not handed.whole))
@@ -79,14 +79,14 @@ class Journals:
             self._put(handed.rank, _Kept(handed.data, handed.fresh_since, own=own, whole=handed.whole))
 
     def get(self, rank: int, *, whole: bool = False) -> bytes | None:
-        """The journal of a rank of this world; `whole`: with its first steps, or none."""
+        """Return a rank's log since the last full restart. With `whole`, it must include the first steps."""
         kept = self._kept.get(rank)
         if kept is None or kept.fresh_since < self._announcements.fresh_since or (whole and not kept.whole):
             return None
         return kept.data
 
     def answer(self, fetch: PeerFetch) -> PeerFetched:
-        """To another agent."""
+        """Reply to another agent's request."""
         kept = self._kept.get(fetch.rank)
         if (
             kept is None
@@ -97,7 +97,7 @@ class Journals:
         return PeerFetched(data=kept.data)
 
     def announced(self) -> None:
-        """Who keeps what may have changed."""
+        """Trigger a backup, because the backup node may have changed."""
         self._changed.set()
 
     def _put(self, rank: int, kept: _Kept) -> None:
@@ -113,10 +113,14 @@ class Journals:
                 file.write(head + b"\n" + kept.data)
             draft.rename(self._folder / f"{_FILE}{rank}")
         except OSError as error:
-            log.error("the journal of rank %s will not outlive this agent: %s", rank, error)
+            log.error(
+                "cannot persist the replay log of rank %s, so it will be lost if this agent restarts: %s",
+                rank,
+                error,
+            )
 
     async def run(self) -> None:
-        """Hand over what the keeper does not have yet, whenever something changes."""
+        """Send missing logs to the backup node after every change."""
         while True:
             await self._changed.wait()
             self._changed.clear()
@@ -128,7 +132,7 @@ class Journals:
                 backoff_s *= 2
 
     async def _hand_over(self) -> bool:
-        """Whether the keeper has everything."""
+        """Send the logs that the backup node lacks, and return whether it now has all of them."""
         newest = self._announcements.newest
         keeper = "" if newest is None else newest.keepers.get(self._node, "")
         peer = "" if newest is None else newest.peers.get(keeper, "")
@@ -149,7 +153,7 @@ class Journals:
                     tls=self._tls,
                 )
             except CALL_FAILURES as error:
-                log.debug("the journal of rank %s could not be handed to %s: %s", rank, keeper, error)
+                log.debug("cannot send the replay log of rank %s to %s: %s", rank, keeper, error)
                 return False
             self._handed[rank] = given
         return True

@@ -1,7 +1,8 @@
-"""The TCP listener for the workers and agents of other nodes: one address, and nobody without the token.
+"""The authenticated TCP listener for the workers and agents of other nodes.
 
-A stranger costs one small frame, one HMAC and at most HELLO_TIMEOUT_S of one connection; it is never parsed.
-What an authenticated peer may do is decided elsewhere (`Service`). TLS, where wanted, lies under all of it.
+An unauthenticated client costs one small frame, one HMAC and a connection for up to HELLO_TIMEOUT_S, and its
+data is never parsed. `Service` decides what an authenticated peer may do. TLS, if enabled, wraps the whole
+connection.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from keepstep.wire.framing import MAX_FRAME_BYTES, frame
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
 
 HELLO_TIMEOUT_S = 10.0
-# Every worker of a job connects to the agent that holds a generation's store, and all at the same moment.
+# All workers of a job connect at once to the agent that hosts a generation's store.
 MAX_CONNECTIONS = 32_768
 MAX_STRANGERS = 4096
 BACKLOG = 4096
@@ -36,26 +37,26 @@ Send = Callable[[bytes], None]
 
 
 class Role(Protocol):
-    """What an authenticated connection does."""
+    """The handler of an authenticated connection."""
 
     def received(self, data: bytes) -> None:
-        """One frame. Raises WireError for what this peer may not say."""
+        """Handle one frame. Raises WireError if this peer may not send it."""
 
     def closed(self) -> None: ...
 
 
 class Service(Protocol):
-    """Whoever decides what peers may do."""
+    """Admits authenticated peers and creates their sessions."""
 
     def refusal(self, hello: PeerHello) -> str | None:
-        """Why this peer may not stay; None when it may."""
+        """Return the reason to reject this peer, or None to accept it."""
 
     def role_for(self, hello: PeerHello, send: Send) -> Role:
-        """What the connection does from now on; `send` queues one frame."""
+        """Create the connection's session. `send` queues one frame."""
 
 
 class PeerListener:
-    """Listens on `host` only, from `open` to `close`. `address` is what other nodes are told."""
+    """Listens on `host` between `open` and `close`. `address` is published to other nodes."""
 
     def __init__(
         self,
@@ -73,7 +74,7 @@ class PeerListener:
         self.service = service
         self.connections: set[PeerConnection] = set()
         self.strangers = 0
-        self.preferred_port = 0  # when any port would do
+        self.preferred_port = 0  # tried first if `port` is 0
         self._host = host
         self._port = port
         self._tls = tls
@@ -81,7 +82,7 @@ class PeerListener:
         self._warned_s = float("-inf")
 
     async def open(self) -> None:
-        """Raises UsageError, in one line, when the address is not this machine's or the port is taken."""
+        """Start listening. Raises UsageError if the address is not local or the port is in use."""
         loop = asyncio.get_running_loop()
         try:
             found = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
@@ -103,38 +104,38 @@ class PeerListener:
             where = format_address(self._host, self._port) if self._port else self._host
             raise UsageError(
                 f"this agent cannot listen on {where} for other nodes ({error.strerror or error}): "
-                f"advertise an address of this machine that they reach{', or another --peer-port' if self._port else ''}"
+                f"advertise a local address that they can reach{', or use another --peer-port' if self._port else ''}"
             ) from None
 
     def _bind(self, sock: socket.socket, local: tuple[Any, ...]) -> None:
         if self._port == 0 and self.preferred_port:
-            with contextlib.suppress(OSError):  # somebody else has it by now
+            with contextlib.suppress(OSError):  # the port has been taken
                 sock.bind((local[0], self.preferred_port, *local[2:]))
                 return
         sock.bind(local)
 
     def close(self) -> None:
-        """Cut every connection; the port is free afterwards."""
+        """Stop listening and abort all connections."""
         if self._server is not None:
             self._server.close()
         for connection in list(self.connections):
             connection.cut()
 
     def cut(self, unwanted: Callable[[PeerHello], bool]) -> None:
-        """End the connections of those who may not speak any more."""
+        """Abort the authenticated connections that match `unwanted`."""
         for connection in list(self.connections):
             if connection.hello is not None and unwanted(connection.hello):
                 connection.cut()
 
     def warn(self, text: str) -> None:
-        """Said now and then only: whoever can connect can also fill a log."""
+        """Log a rate-limited warning, so that clients cannot flood the log."""
         if time.monotonic() - self._warned_s > WARNING_INTERVAL_S:
             self._warned_s = time.monotonic()
-            log.warning("a connection from another node was cut: %s", text)
+            log.warning("closed a connection from another node: %s", text)
 
 
 class PeerConnection(asyncio.Protocol):
-    """One connection: a stranger first, then what its hello said that it is for."""
+    """One connection. After authentication, frames go to the session for the role in its hello."""
 
     def __init__(self, listener: PeerListener) -> None:
         self.hello: PeerHello | None = None
@@ -156,7 +157,7 @@ class PeerConnection(asyncio.Protocol):
             self.cut()
             return
         name = transport.get_extra_info("peername")
-        self._peer = format_address(*name[:2]) if name else "nowhere"
+        self._peer = format_address(*name[:2]) if name else "unknown address"
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.cut)
         transport.write(self._banner)
@@ -171,17 +172,17 @@ class PeerConnection(asyncio.Protocol):
             self._role.closed()
 
     def cut(self) -> None:
-        """End it now."""
+        """Abort the connection."""
         if self._transport is not None:
             self._transport.abort()
 
     def send(self, data: bytes) -> None:
-        """Queue one frame; a peer that stopped reading long ago is cut instead."""
+        """Queue one frame, or abort the connection if too much data is unsent."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
-            self._listener.warn(f"{self._peer} does not read what it is sent")
+            self._listener.warn(f"{self._peer} has stopped reading")
             transport.abort()
             return
         transport.write(frame(data))
@@ -196,7 +197,7 @@ class PeerConnection(asyncio.Protocol):
                 length = int.from_bytes(buffer[:4], "big")
                 limit = MAX_FRAME_BYTES if self._role is not None else auth.MAX_GREETING_BYTES
                 if length > limit:
-                    raise WireError(f"it announces {length} bytes, the limit is {limit}")
+                    raise WireError(f"the frame has {length} bytes, the limit is {limit}")
                 if len(buffer) < 4 + length:
                     return
                 payload = bytes(memoryview(buffer)[4 : 4 + length])
@@ -213,17 +214,17 @@ class PeerConnection(asyncio.Protocol):
         listener = self._listener
         data = auth.hello_of(listener.token, self._banner, greeting)
         if data is None:
-            raise WireError("it does not have this job's token")
+            raise WireError("the peer does not have this job's token")
         hello = decode(data)
         if not isinstance(hello, PeerHello):
-            raise WireError("the first message was no PeerHello")
+            raise WireError("the first message was not a PeerHello")
         reason = self._refusal(hello)
         message = PeerWelcome(node=listener.node) if reason is None else Fenced(reason=reason)
         self.send(auth.reply(listener.token, self._banner, greeting, encode(message)))
         if reason is not None:
             listener.warn(f"{self._peer} (worker {hello.worker} of {hello.node}): {reason}")
             assert self._transport is not None
-            self._transport.close()  # after what was written
+            self._transport.close()  # flushes the reply first
             return
         listener.strangers -= 1
         if self._deadline is not None:
@@ -233,7 +234,10 @@ class PeerConnection(asyncio.Protocol):
 
     def _refusal(self, hello: PeerHello) -> str | None:
         if hello.version != PROTOCOL_VERSION:
-            return f"the peer speaks protocol {hello.version}, this agent {PROTOCOL_VERSION}"
+            return f"the peer uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
         if hello.to != self._listener.address:
-            return f"the call was for {hello.to}, this is {self._listener.address}: somebody passes it on"
+            return (
+                f"the connection was relayed: it is addressed to {hello.to}, but this is "
+                f"{self._listener.address}"
+            )
         return self._listener.service.refusal(hello)

@@ -1,8 +1,8 @@
-"""This agent among the others: what it does for other nodes, and what it asks of them.
+"""The agent's services for other nodes and its requests to them.
 
-For others: the store of a generation, records and journals kept in memory, questions about both. Of others:
-records and journals of ranks that move here, and whether they can be reached at all (`Probe`). One listener,
-bound to the advertised address; who is who is proved by the job's token (`keepstep.wire.auth`).
+The agent hosts a generation's store and serves backups of state records and replay logs. It fetches both for
+ranks that move here, and probes other nodes. One listener is bound to the advertised address, and peers
+authenticate with the job's token (`keepstep.wire.auth`).
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from keepstep.wire.shared_memory import Page
 MAX_PROBES = 32
 MAX_PROBE_S = 30.0
 MAX_FETCHES = 256
-MOST_AHEAD = 1000  # generations that a worker of another node may have heard of, and this agent not yet
+MOST_AHEAD = 1000  # how many generations a remote worker may be ahead of this agent
 
 log = logging.getLogger(__name__)
 
 
 class Peers:
-    """Everything between nodes, of one agent."""
+    """Handles all of one agent's communication with other nodes."""
 
     def __init__(
         self,
@@ -77,16 +77,16 @@ class Peers:
 
     @property
     def address(self) -> str:
-        """Where other nodes reach this agent."""
+        """The address for other nodes."""
         return self._listener.address
 
     def prefer(self, address: str) -> None:
-        """Where the agent before this one listened: others still look there."""
+        """Try to reuse the previous agent's port, which other nodes still use."""
         with contextlib.suppress(ValueError):
             self._listener.preferred_port = parse_address(address)[1]
 
     async def open(self, tell: Callable[[ReachabilityChanged], None] | None = None) -> None:
-        """Listen; `tell` hears when other nodes are out of reach. Raises UsageError."""
+        """Start listening. `on_reachability` receives probe results. Raises UsageError."""
         limits.raise_open_files()
         await self._listener.open()
         self._spawn(self.journals.run())
@@ -94,24 +94,26 @@ class Peers:
             self._spawn(keep_knocking(self._node, self._announcements, tell))
 
     async def close(self) -> None:
-        """Cut everything; nothing listens afterwards."""
+        """Close the listener and all connections, and cancel pending work."""
         self._listener.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def announce(self, announce: Announce) -> None:
-        """A new generation counts: those that it fences may speak no more."""
+        """Apply a new generation and disconnect the workers that it fences."""
         generation = announce.generation
         self.kept.announce(generation.number, generation.fresh, self._published())
         self._listener.cut(lambda hello: self._announcements.fenced(hello.worker) is not None)
         self.journals.announced()
 
     def fetch(self, worker: int, fetch: Fetch, answer: Callable[[Fetched], None]) -> None:
-        """Find it, here or elsewhere, and answer later."""
+        """Start a lookup in the background and pass its result to `answer`."""
         if len(self._tasks) > MAX_FETCHES:
             answer(
-                Fetched(request=fetch.request, data=None, detail="this agent has too many questions at once")
+                Fetched(
+                    request=fetch.request, data=None, detail="this agent has too many concurrent requests"
+                )
             )
             return
 
@@ -121,7 +123,7 @@ class Peers:
         self._spawn(work())
 
     def probe(self, action: Probe, answer: Callable[[ProbeAnswered], None]) -> None:
-        """Try to reach another node's agent, and answer later."""
+        """Probe another agent in the background and pass the result to `answer`."""
         if len(self._tasks) > MAX_FETCHES + MAX_PROBES:
             return
 
@@ -131,16 +133,16 @@ class Peers:
 
         self._spawn(work())
 
-    # ---- what the listener asks -----------------------------------------------------------------
+    # ---- listener callbacks ----
 
     def refusal(self, hello: PeerHello) -> str | None:
-        """Why this peer may not stay; None when it may."""
+        """Return the reason to reject this peer, or None to accept it."""
         if hello.role == "agent":
             return None
         return self._announcements.fenced(hello.worker)
 
     def role_for(self, hello: PeerHello, send: Send) -> Role:
-        """What an authenticated connection does."""
+        """Create the session for an authenticated connection."""
         match hello.role:
             case "store":
                 return StoreRole(self._store, send)
@@ -150,13 +152,13 @@ class Peers:
                 return AgentRole(self._answer, self._take, self.about_controller, self._node, send)
 
     def _doubt(self, worker: int, record: RecordSent) -> str | None:
-        """Why another node's worker cannot have this record; of generations to come it may have heard first."""
+        """Return why a remote worker's record is invalid, or None. The worker may know newer generations."""
         if record.rank >= self.world_size:
             return f"there is no rank {record.rank}"
         known = self._announcements
         own, newest = known.rank_of(worker), known.generation
         if own is not None and own != record.rank:
-            return f"it plays rank {own} and speaks for rank {record.rank}"
+            return f"it runs rank {own} but sent rank {record.rank}"
         if known.certain and newest is not None and record.generation > newest + MOST_AHEAD:
             return f"generation {record.generation} was never announced, the newest is {newest}"
         return None
@@ -166,10 +168,10 @@ class Peers:
 
     def _take(self, journal: PeerReplayLog) -> None:
         if not 0 <= journal.rank < self.world_size:
-            raise WireError(f"there is no rank {journal.rank} to keep a journal for")
+            raise WireError(f"received a replay log, but there is no rank {journal.rank}")
         self.journals.take(journal)
 
-    # ---- tasks ----------------------------------------------------------------------------------
+    # ---- tasks ----
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -179,8 +181,8 @@ class Peers:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            log.error("a question between nodes failed", exc_info=task.exception())
+            log.error("a request between nodes failed", exc_info=task.exception())
 
 
 def _nothing(message: Any) -> Any:
-    raise WireError(f"{type(message).__name__} is nothing that this agent is asked")
+    raise WireError(f"{type(message).__name__} is not a valid request for this agent")

@@ -1,5 +1,4 @@
-"""What an authenticated connection from another node does: a worker's store, a worker's records, an agent's
-question. Frames in, frames out; who may connect was decided before."""
+"""Handlers for authenticated connections from other nodes: store access, state backups and agent requests."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from keepstep.wire.messages import PeerFetch, PeerFetched, PeerReplayLog, PeerWe
 
 
 class StoreRole:
-    """A worker of another node connects its groups through this node's store."""
+    """Serves this node's store to a remote worker that is connecting its process groups."""
 
     def __init__(self, store: GenerationStore, send: Send) -> None:
         self._session = StoreSession(store, lambda reply: send(encode(reply)))
@@ -30,7 +29,7 @@ class StoreRole:
 
 
 class KeepRole:
-    """A worker of another node hands over its records, each acknowledged when it is kept.
+    """Receives a remote worker's state records and acknowledges each one.
 
     A replacement downloads the chunks of a large record over the same kind of connection.
     """
@@ -65,7 +64,7 @@ class KeepRole:
         record = unpack_record(data, self._last)
         reason = self._doubt(self._worker, record)
         if reason is not None:
-            raise WireError(f"worker {self._worker} sends a record that is not its own: {reason}")
+            raise WireError(f"worker {self._worker} sent a state record that is not its own: {reason}")
         self._last = record.payload
         self._send(pack_ack(record.sequence, self._kept.keep(self._worker, record)))
 
@@ -74,7 +73,7 @@ class KeepRole:
 
 
 class AgentRole:
-    """Another node's agent asks for a record or a journal, hands a journal over, or speaks of the controller."""
+    """Serves another agent's lookups, replay log backups and failover messages."""
 
     def __init__(
         self,

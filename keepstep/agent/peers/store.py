@@ -1,12 +1,10 @@
-"""A generation's store: keys and values in memory, served to workers that connect their groups.
+"""The in-memory key-value store that workers use to connect their process groups.
 
-The semantics are those of torch's Store, without its listener. It does not know sockets: an answer
-is a call, given at once or when the keys have come.
+`GenerationStore` has the semantics of torch's Store. It does no I/O and replies through callbacks, either
+immediately or once the keys exist.
 
-One worker's connection to a generation's store: requests in, answers out as they can be given.
-
-The same for a worker of this node (Unix socket) and of another (TCP). A blocked `get` does not hold up the
-next request; the connection's end gives up what still waits.
+`StoreSession` serves one connection, local (Unix socket) or remote (TCP). A blocked `get` does not delay
+later requests, and closing the connection cancels its pending requests.
 """
 
 from __future__ import annotations
@@ -35,12 +33,12 @@ _GENERATION = re.compile(r"g(\d{1,18})/")
 
 
 class _RefusedError(Exception):
-    """The request cannot be served; the message goes back to the worker."""
+    """The request is invalid. The message is returned to the worker."""
 
 
 @dataclass(eq=False, slots=True)
 class _Wait:
-    """A blocked `get` or `wait`, until `missing` is empty."""
+    """A `get` or `wait` that is blocked until `missing` is empty."""
 
     request: StoreRequest
     answer: Answer
@@ -57,10 +55,10 @@ class GenerationStore:
         self._oldest = 0
         self._waits: dict[str, set[_Wait]] = {}
         self._wait_count = 0
-        self._gathering: dict[str, _Wait] = {}  # by the key of the whole: who waits for its parts
+        self._gathering: dict[str, _Wait] = {}  # combined key -> the wait for its parts
 
     def announce(self, generation: int) -> None:
-        """Keep this generation and the one before it; whoever still waits in an older one is told."""
+        """Drop all generations before the previous one and fail their pending requests."""
         self._oldest = max(self._oldest, generation - 1)
         for key in [key for key in self._values if self._is_past(key)]:
             self._drop(key)
@@ -68,7 +66,7 @@ class GenerationStore:
             self._give_up(wait, "this generation is over")
 
     def serve(self, request: StoreRequest, answer: Answer) -> Callable[[], None] | None:
-        """Answer at once, or later: then the returned call gives the wait up (its connection closed)."""
+        """Serve a request. If it blocks, return a function that cancels it."""
         try:
             self._check(request)
             if request.op == "gather":
@@ -124,7 +122,7 @@ class GenerationStore:
         if request.timeout_s <= 0:
             raise _RefusedError("timeout")
         if self._wait_count >= MAX_WAITS:
-            raise _RefusedError(f"more than {MAX_WAITS} workers' requests are waiting")
+            raise _RefusedError(f"more than {MAX_WAITS} requests are waiting")
         wait = _Wait(request, answer, missing)
         wait.timer = asyncio.get_running_loop().call_later(
             min(request.timeout_s, MAX_TIMEOUT_S), self._give_up, wait, "timeout"
@@ -135,8 +133,10 @@ class GenerationStore:
         return wait
 
     def _gather(self, request: StoreRequest) -> StoreRequest:
-        """The `get` of one key that holds all parts. It is written here, once for all who ask: looking for each
-        part on behalf of each member would be the square of their number."""
+        """Convert a `gather` into a `get` of one key that combines all parts.
+
+        The combined value is built once. Looking up every part for every rank would be quadratic.
+        """
         prefix, count = request.keys[0], request.amount
         whole = f"{prefix}*{count}"
         if whole not in self._values and whole not in self._gathering:
@@ -157,7 +157,7 @@ class GenerationStore:
     def _set(self, key: str, value: bytes) -> None:
         old = self._values.get(key)
         if old is None and len(self._values) >= MAX_KEYS:
-            raise _RefusedError(f"the store holds {MAX_KEYS} keys, its limit")
+            raise _RefusedError(f"the store has reached its limit of {MAX_KEYS} keys")
         grown = self._bytes + len(value) - len(old or b"")
         if grown > MAX_STORE_BYTES:
             raise _RefusedError(f"the store would hold more than {MAX_STORE_BYTES} bytes")
@@ -175,14 +175,16 @@ class GenerationStore:
         try:
             number = int(text) + amount
         except ValueError:
-            raise _RefusedError(f"{key} holds {len(text)} bytes that are no number") from None
+            raise _RefusedError(f"{key} holds {len(text)} bytes that are not a number") from None
         if not -(1 << 63) <= number < 1 << 63:
-            raise _RefusedError(f"{key} would leave the range of 64 bits")
+            raise _RefusedError(f"{key} would overflow 64 bits")
         self._set(key, str(number).encode())
         return number
 
     def _compare_set(self, key: str, expected: bytes, desired: bytes) -> bytes:
-        """As torch's Store: a missing key is set when nothing is expected, else `expected` comes back."""
+        """Compare and set like torch's Store: a missing key is set if `expected` is empty, else `expected` is
+        returned.
+        """
         current = self._values.get(key)
         if current == expected or (current is None and not expected):
             self._set(key, desired)
@@ -227,7 +229,7 @@ class GenerationStore:
 
 
 class StoreSession:
-    """`send` takes each answer."""
+    """One worker's connection to the store. `send` receives each reply."""
 
     def __init__(self, store: GenerationStore, send: Callable[[StoreReply], None]) -> None:
         self._store = store
@@ -235,18 +237,18 @@ class StoreSession:
         self._waiting: dict[int, Callable[[], None]] = {}
 
     def received(self, data: bytes) -> None:
-        """One frame. Raises WireError for what does not belong on a store's connection."""
+        """Handle one frame. Raises WireError unless it is a valid store request."""
         request = decode(data)
         if not isinstance(request, StoreRequest):
-            raise WireError(f"{type(request).__name__} does not belong on a store connection")
+            raise WireError(f"{type(request).__name__} is not allowed on a store connection")
         if request.request in self._waiting:
-            raise WireError(f"store request {request.request} is still unanswered")
+            raise WireError(f"store request {request.request} is still pending")
         give_up = self._store.serve(request, self._answer)
         if give_up is not None:
             self._waiting[request.request] = give_up
 
     def closed(self) -> None:
-        """Nobody is left to be answered."""
+        """Cancel the pending requests."""
         for give_up in self._waiting.values():
             give_up()
         self._waiting.clear()

@@ -1,7 +1,7 @@
-"""Where the agent meets what watches its machine's health: it is given, and carried to the controller.
+"""Forwards hardware health readings to the controller.
 
-In a fleet of thousands, tens of thousands of sensors are read each second, and nearly all of them say what they said
-before. News goes out at once, the rest as seldom as the controller asks.
+A large fleet reads tens of thousands of sensors per second, and nearly all readings are unchanged. Changes
+are sent immediately. Other readings are repeated at an interval that the controller determines.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from typing import Protocol
 
 from keepstep.core.events import HealthSeen, SignalSeen
 
-# In how many of its reports of steps a node repeats a reading that is no news.
+# An unchanged reading is repeated once per this many progress reports.
 REPEATED_ONCE_IN = 60
-SELDOM_S = 2.0  # from one report of steps to the next: 400 nodes
-MOVED_PART = 0.05  # of a reading's limit, else of what it was: by more than that it is another one
+SELDOM_S = 2.0  # filter only above this progress interval (400 nodes)
+MOVED_PART = 0.05  # a change counts if it exceeds this fraction of the limit, or else of the last value
 MAX_READINGS = 1024
 
 
 class HealthWatch(Protocol):
-    """Reads the machine until cancelled; `keepstep.monitor.runner` is one."""
+    """Reads the machine's health until cancelled. Implemented in `keepstep.monitor.runner`."""
 
     async def run(self, send: Callable[[HealthSeen], None]) -> None: ...
 
 
 async def watch_health(watch: HealthWatch | None, send: Callable[[HealthSeen], None]) -> None:
-    """Pass on what is seen; where nothing watches, there is nothing to do."""
+    """Run the health monitor, if there is one, and pass its readings to `send`."""
     if watch is not None:
         await watch.run(send)
 
 
 class News:
-    """Passes readings on to `send`: each that is news, and each other once in `interval_s`.
+    """Passes changed readings to `send` immediately and unchanged ones once per `interval_s`.
 
-    `judged_above`: kind -> the value beyond which the job's policy wants to hear each reading.
+    `judged_above` maps a kind of reading to the value above which the job's policy needs every reading.
     """
 
     def __init__(self, send: Callable[[HealthSeen], None]) -> None:
@@ -46,10 +46,10 @@ class News:
         self.judged_above: Mapping[str, float] = {}
         self._send = send
         self._told: OrderedDict[tuple[str, str, str, int | None], tuple[SignalSeen, float]] = OrderedDict()
-        self._offset = random.random()  # nodes that started together shall not repeat themselves together
+        self._offset = random.random()  # spreads out the repeats of nodes that started together
 
     def keep_pace(self, progress_s: float) -> None:
-        """A large cluster wants to hear of each node less often; a smaller one hears everything."""
+        """Set the repeat interval from the progress interval. Small clusters send every reading."""
         self.interval_s = REPEATED_ONCE_IN * progress_s if progress_s > SELDOM_S else 0.0
 
     def pass_on(self, seen: HealthSeen) -> None:
@@ -78,7 +78,7 @@ class News:
         return int(at_s / self.interval_s + self._offset)
 
     def _is_news(self, before: SignalSeen, now: SignalSeen) -> bool:
-        """An event, a reading that is not fine or was not, a counter that has risen, a value that has moved."""
+        """Return True for an event, a current or previous warning, a changed counter or a significant change."""
         if now.code is not None or now.value is None or before.value is None:
             return True
         if (before.severity, now.severity) != ("info", "info") or before.whose != now.whose:

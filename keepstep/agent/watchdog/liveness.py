@@ -1,4 +1,7 @@
-"""Whether a process that has lost its pulse (`keepstep.trainer.runtime.liveness`) is dying, long before the kernel says that it is gone."""
+"""Detects a fatal signal when a worker's liveness socket closes, long before the kernel reports the exit.
+
+The worker's side is `keepstep.trainer.runtime.liveness`.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,14 @@ import asyncio
 
 from keepstep.agent.workers import procfs
 
-# Its threads end one by one, each when it gets a processor.
+# The threads exit one by one as they are scheduled, so check several times.
 LOOKS_S = (0.0, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016)
 
 
 async def deadly_signal(pid: int) -> int | None:
-    """The signal that ends a process, as soon as its main thread does nothing more.
+    """Return the signal that is killing a process, as soon as its main thread is exiting.
 
-    None: it lives, or it ends by itself, or it is gone.
+    Returns None if the process is still running, is exiting normally or is already gone.
     """
     for pause_s in LOOKS_S:
         await asyncio.sleep(pause_s)

@@ -1,4 +1,4 @@
-"""Whether the kernel killed for want of memory: the cgroup's own counter, before and after."""
+"""Detects out-of-memory kills from the cgroup's counter."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ _CGROUPS = Path("/sys/fs/cgroup")
 
 
 class OomWatch:
-    """Counts OOM kills in the agent's cgroup; its workers live in the same one."""
+    """Counts OOM kills in the agent's cgroup, which its workers share."""
 
     def __init__(self, files: list[Path] | None = None) -> None:
         self._files = _event_files() if files is None else files
         self._seen = self._count()
 
     def grew(self) -> bool:
-        """Whether there were kills since the last call."""
+        """Return whether there were OOM kills since the last call."""
         before, self._seen = self._seen, self._count()
         return self._seen > before
 
@@ -31,7 +31,7 @@ class OomWatch:
 
 
 def _event_files() -> list[Path]:
-    """memory.events of cgroup v2, memory.oom_control of v1: those that exist for this process."""
+    """Return this process's memory.events (cgroup v2) and memory.oom_control (v1) files that exist."""
     try:
         memberships = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:

@@ -1,10 +1,7 @@
-"""Looks at this node's workers five times a second: what the kernel and their pages say of them.
+"""Samples /proc and the shared memory of this node's workers five times per second.
 
-It measures and passes on; whether a worker is stopped, hung or only slow is decided in the core.
-
-When a node says how far its workers are: at once at first, later as seldom as the controller asks.
-
-It knows the time and a number of steps; what is said is another's affair.
+The core's hang detector decides from the samples whether a worker is stopped, hung or just slow. Progress is
+reported immediately for the first steps, then at the interval that the controller sets.
 """
 
 from __future__ import annotations
@@ -24,45 +21,48 @@ from keepstep.agent.workers.pool import Worker, Workers
 from keepstep.core.detection.hangs import Sample, Suspicion, VitalsConfig, VitalsMachine
 from keepstep.core.events import HealthSeen, NodeProgressed
 
-LOOK_S = 0.2  # so often somebody asks whether it is time
-# These are told without delay, however many nodes there are: from then on a rank is replaced and not the world.
+LOOK_S = 0.2
+# These steps are reported without delay at any cluster size. Once they are known, a failure replaces one rank
+# instead of restarting all of them.
 FIRST_STEPS = 3
 
 
 class Pace:
-    """`progress_s`: from one report to the next, at least."""
+    """Limits progress reports to one per `progress_s` seconds."""
 
     def __init__(self) -> None:
         self.progress_s = LOOK_S
         self._told_s = 0.0
 
     def is_due(self, now_s: float, told: int) -> bool:
-        """Whether to report now; then it counts as done. `told`: how many published steps were told last."""
+        """Return whether a report is due, and if so count it as sent. `reported` is the last published step
+        sent.
+        """
         early = told < FIRST_STEPS
         if now_s - self._told_s < (LOOK_S if early else self.progress_s) - LOOK_S / 2:
             return False
-        # All nodes take the first steps together, and shall not speak all at once ever after.
+        # All nodes take the first steps together. Add jitter so that later reports are spread out.
         self._told_s = now_s - random.random() * self.progress_s if early else now_s
         return True
 
 
-# In how many of its reports of steps a node also says how long they took.
+# Step timings are sent once per this many progress reports.
 TIMED_ONCE_IN = 6
 
-# How often the workers' other processes are looked for: that reads of every process on the machine.
+# How often to sample the workers' child processes, which requires scanning every process on the machine.
 KIN_LOOK_S = 1.0
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-# How far into a step a phase is; whoever is the least far is waited for. Behind the loop there is one more gate, that of
-# run.finish(): who has not come to it is DONE.
+# The order of phases within a step. The worker that is furthest behind is the one being waited for. DONE
+# comes before the extra commit barrier in run.finish().
 _ORDER = {"SETUP": 0, "DONE": 1, "BETWEEN": 1, "ASIDE": 1, "STEP": 2, "GATE": 3, "UPDATE": 4, "BLOCK_END": 5}
 
 
 class Vitals:
-    """Samples until cancelled.
+    """Samples the workers until cancelled.
 
-    `send` gets NodeProgressed whenever workers got further, as often as `keep_pace` was told at most; `suspect` gets
-    each suspicion once.
+    `send` receives NodeProgressed when workers advance, at most once per interval. `suspect` receives each
+    suspicion once.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Vitals:
             self._machine.config = replace(self._machine.config, hang_timeout_s=timeout_s)
 
     def keep_pace(self, progress_s: float) -> None:
-        """The controller has said how often it wants to hear of our steps. Perhaps it is a new one, that knows of none."""
+        """Set the report interval and resend all progress, since the controller may have restarted."""
         self._told, self._told_published = {}, -1
         self._pace.progress_s = progress_s
         self._timings.interval_s = min(LONGEST_S, max(INTERVAL_S, TIMED_ONCE_IN * progress_s))
@@ -119,14 +119,14 @@ class Vitals:
                 self._suspect(worker, suspicion)
 
     def _waited_for(self, watched: Iterable[Worker]) -> set[int]:
-        """Members of the newest generation that are less far than another one, among those the least far."""
+        """Return the ranks' workers that are furthest behind, provided that another one is ahead."""
         generation = self._announcements.generation
         members = [w for w in watched if self._announcements.rank_of(w.number) is not None]
         members = [w for w in members if w.page.generation == generation]
         if len({w.page.loop_exit_step for w in members}) > 1:
-            # A rank still in the loop may be blocked by one that left it. The controller tells the cases apart.
+            # A rank still in the loop may be blocked by one that left it. The controller handles this case.
             return set()
-        # Counts since a process's start can be compared only among those that started together.
+        # Collective counts are per process, so they are comparable only if the workers started together.
         comparable = all(self._announcements.since_the_start(w.number) for w in members)
         far = {
             w.number: (
@@ -144,7 +144,7 @@ class Vitals:
         if generation is None:
             return
         living = self._workers.living()
-        # A page that has not entered the newest generation counts the steps of the one before.
+        # A worker that has not entered the latest generation still reports steps of the previous one.
         entered = [w for w in living if w.page.generation == generation]
         steps = {w.number: step for w in entered if (step := step_of(w.page)) is not None}
         published = self._workers.published()
@@ -157,7 +157,7 @@ class Vitals:
 
 
 def kin_cpu_s(leaders: set[int]) -> dict[int, float]:
-    """What all other processes in the sessions of these have used, and those of them that ended."""
+    """Return the CPU time of all other processes in each leader's session, including exited children."""
     ticks = dict.fromkeys(leaders, 0)
     for pid in procfs.pids():
         found = procfs.stat(pid)

@@ -1,4 +1,4 @@
-"""A living worker is suspected: the controller hears of it at once, the evidence is taken before it is killed."""
+"""Reports stopped or hung workers to the controller and collects diagnostics before they are killed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.core.actions import KillWorker
 from keepstep.core.detection.hangs import STOPPED, Suspicion, has_resumed
 from keepstep.core.events import WorkerSuspected
 
-# A stopped worker's ranks wait already, and its stacks change nothing: the report does not wait for them.
+# Other ranks are already blocked by a stopped worker, so its report does not wait for stacks.
 STOPPED_REPORT_S = 0.05
 # The signal that requests stacks can interrupt a blocking call. The worker gets this long to show that it resumed.
 RESUME_GRACE_S = 0.25
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class Suspects:
-    """Reports suspicions. `published` reads the newest step that all ranks hold."""
+    """Reports suspected workers. `published` returns the latest step that all ranks hold."""
 
     def __init__(
         self, evidence: Evidence, published: Callable[[], int], send: Callable[[WorkerSuspected], None]
@@ -35,7 +35,7 @@ class Suspects:
         self._collecting: dict[int, asyncio.Task[None]] = {}
 
     async def report(self, worker: Worker, suspicion: Suspicion) -> None:
-        """Send WorkerSuspected: for a stopped worker at once, for a hung one with its stacks (2 s at most).
+        """Send WorkerSuspected, immediately for a stopped worker and with stacks (up to 2 s) for a hung one.
 
         Nothing is sent if the worker resumes in the meantime.
         """
@@ -48,7 +48,7 @@ class Suspects:
         if not stopped and suspicion.sample is not None:
             await asyncio.sleep(RESUME_GRACE_S)
         if not worker.alive:
-            return  # its exit has been reported: a suspicion would come too late
+            return  # its exit has already been reported
         sample = sample_worker(worker, others_wait=True, kin_s={})
         if sample is not None and has_resumed(suspicion, sample):
             log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
@@ -67,9 +67,9 @@ class Suspects:
         )
 
     async def kill(self, worker: Worker, action: KillWorker) -> None:
-        """End a worker as it was ordered, once the evidence about it is taken (DEADLINE_S at most).
+        """Kill a worker once its diagnostics are collected, waiting up to DEADLINE_S for them.
 
-        It is fenced, and nobody waits for its end: its rank is played elsewhere meanwhile.
+        The worker is already fenced, so this delay does not hold up recovery.
         """
         collecting = self._collecting.pop(worker.number, None)
         if collecting is not None:
@@ -80,10 +80,10 @@ class Suspects:
             collecting.cancel()
         worker.killed_on_purpose = True
         if not await worker.process.end(action.grace_s):
-            log.error("worker %s does not end, not even by SIGKILL: it hangs in the kernel", worker.number)
+            log.error("worker %s survived SIGKILL and is stuck in the kernel", worker.number)
 
     def close(self) -> None:
-        """Give up what is still being taken."""
+        """Cancel pending diagnostics collection."""
         self._evidence.close()
         for collecting in self._collecting.values():
             collecting.cancel()
@@ -92,5 +92,5 @@ class Suspects:
         try:
             await self._evidence.of_suspect(worker, facts)
         except OSError as error:  # a full disk must not keep a hung worker alive
-            log.error("the evidence about worker %s is incomplete: %s", worker.number, error)
+            log.error("the diagnostics for worker %s are incomplete: %s", worker.number, error)
             facts["incomplete"] = str(error)

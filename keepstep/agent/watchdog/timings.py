@@ -1,6 +1,6 @@
-"""How long this node's ranks computed in their newest steps, read from their pages; the controller compares them.
+"""Reports the recent per-step compute time of this node's ranks, which the controller compares.
 
-A window is 100 steps, fewer where steps are so long that nobody would want to wait for a hundred.
+A window is 100 steps, or fewer when steps are slow.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from keepstep.agent.workers.pool import Worker
 from keepstep.core.detection.stragglers import spread
 from keepstep.core.events import ComputeTimed, HealthSeen
 
-INTERVAL_S, LONGEST_S = 2.0, 60.0  # from one report to the next
+INTERVAL_S, LONGEST_S = 2.0, 60.0  # bounds of the report interval
 WINDOW_S = 30.0
 LEAST_STEPS, MOST_STEPS = 20, 100
 
 
 class Timings:
-    """`rank_of`: the rank that a worker plays, None for a spare."""
+    """Builds timing reports. `rank_of` returns a worker's rank, or None for a spare."""
 
     def __init__(self, node: str, rank_of: Callable[[int], int | None]) -> None:
         self.interval_s = INTERVAL_S
@@ -26,7 +26,7 @@ class Timings:
         self._told_s = 0.0
 
     def news(self, workers: Iterable[Worker], now_s: float) -> HealthSeen | None:
-        """What there is to tell; None too soon after the last time, or when no step has ended since."""
+        """Return a report, or None if the last one is too recent or no step has finished since."""
         if now_s < self._told_s + self.interval_s:
             return None
         found = {w.number: one for w in workers if (one := self._timed(w)) is not None}
@@ -41,10 +41,10 @@ class Timings:
         if rank is None or sums.steps < LEAST_STEPS:
             return None
         wanted = int(WINDOW_S * sums.steps / max(sums.steps_s, 1e-9))
-        # Half of a young worker's steps at most: else its window would grow with them, and never be a new one.
+        # Use at most half of a new worker's steps. Otherwise its window would only grow and never move on.
         times = worker.page.computed_ns(min(MOST_STEPS, max(LEAST_STEPS, min(wanted, sums.steps // 2))))
         if not any(times):
-            return None  # a GPU has not told yet
+            return None  # GPU timings are not available yet
         median_ns, scatter_ns = spread(times)
         return ComputeTimed(
             rank=rank,

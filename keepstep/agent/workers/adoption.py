@@ -1,7 +1,7 @@
-"""A new agent takes over the workers of the one before it: they have trained on meanwhile.
+"""Lets a restarted agent adopt the workers that kept training without it.
 
-It puts together what the parts must remember, and what they get back; which of the workers still belong to
-the job the controller says. An embedded agent leaves nothing: its workers end with its process.
+This module saves and restores the agent's state. The controller decides which adopted workers still belong to
+the job. An embedded agent saves nothing, because its workers exit with its process.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class Succession:
-    """What one agent takes from the one before it and leaves to the one after it."""
+    """Restores the previous agent's state and saves this agent's state for the next one."""
 
     def __init__(
         self, config: AgentConfig, workers: Workers, announcements: Announcements, peers: Peers
@@ -37,7 +37,9 @@ class Succession:
         self._lock: int | None = None
 
     def take_over(self) -> Remembered | None:
-        """Adopt what a dead agent of this node and run has left. Raises UsageError when it lives, OSError."""
+        """Adopt the workers of this node's previous agent. Raises UsageError if it is still running, or
+        OSError.
+        """
         config = self._config
         if config.embedded:
             return None
@@ -50,15 +52,16 @@ class Succession:
         self._announcements.load(found.announcements)
         self._workers.adopt(found.workers, found.page_dir)
         living = [worker.number for worker in self._workers.living()]
-        # A loader's worker of a dead rank holds its sockets open; one that was never written down is unknown.
+        # Kill a dead rank's DataLoader workers, which hold its sockets open, and workers that were never
+        # saved.
         ended = cleanup.end_strangers(found.page_dir, living)
-        told = f"took over workers {', '.join(map(str, living))} of" if living else "no worker is left of"
-        more = f"; leftover processes that were ended: {ended}" if ended else ""
-        log.warning("%s the agent before%s", told, more)
+        told = f"adopted workers {', '.join(map(str, living))} from" if living else "no workers remain from"
+        more = f"; leftover processes killed: {ended}" if ended else ""
+        log.warning("%s the previous agent%s", told, more)
         return found
 
     def begin(self, spec: JobSpec, page_dir: Path, socket: Path) -> None:
-        """From here on workers are started. Raises OSError, and ValueError when another agent has the folder."""
+        """Lock the directory and start saving state. Raises OSError, or ValueError if another agent holds it."""
         cleanup.belongs_to(socket.parent, page_dir)
         if self._lock is None:
             self._lock = state_file.lock(page_dir)
@@ -79,17 +82,19 @@ class Succession:
         self._memory.now()
 
     def remember(self, *, at_once: bool = False) -> None:
-        """Something changed that the next agent must know."""
+        """Save the state after a change, immediately if `at_once` is set."""
         if self._memory is not None:
             (self._memory.now if at_once else self._memory.soon)()
 
     def conclude(self) -> None:
-        """Before the workers are let go: an empty table, written down, would have the next agent end them."""
+        """Stop saving. Call this before releasing the workers, or the next agent would see none and kill
+        them.
+        """
         if self._memory is not None:
             self._memory.conclude()
 
     def close(self) -> None:
-        """Give the folder free."""
+        """Release the directory lock."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None

@@ -1,13 +1,11 @@
-"""Fill jobs of this node: other people's commands on slots of idle spares, and the proof that they have left.
+"""Runs backfill jobs on the slots of idle spares and verifies that they have exited.
 
-A command runs in a session of its own, at the lowest priority, with the slot's device and its own log. It counts
-as gone when no process that was started with its mark is left, whatever group or session that has made for
-itself, and when the driver of its GPU counts none of them any more. It does not outlive its agent: what one that was
-killed leaves behind a guardian ends.
+A command runs in its own session at the lowest priority, with the slot's device and its own log. It has
+exited once no process with its environment marker is left, in any group or session, and the GPU driver lists
+none of them. The driver frees a process's memory only when it stops listing it. That check is skipped without
+an NVIDIA driver, and has no effect in a container where the driver reports host PIDs.
 
-Whether NVIDIA's driver still counts an ended process on a GPU: its memory is free when the driver has cleared it away.
-
-Without a driver, or in a container where it names processes by the numbers of the host, there is nothing to wait for.
+If the agent is killed, a guardian process kills the backfill jobs.
 """
 
 from __future__ import annotations
@@ -32,16 +30,16 @@ from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
 
 LOOK_S = 0.02
-ANSWER_S = 2.0  # for the driver's answer itself
+ANSWER_S = 2.0  # extra time for the driver to respond
 
 
 def await_cleared(device: str, ended: Collection[int], limit_s: float) -> str:
-    """Wait until none of these processes is on `device`. Why they may still be there in the end; "": they are not.
+    """Wait until `device` lists none of these processes. Return "" on success, or else the reason.
 
-    `device`: a number or a UUID, as in CUDA_VISIBLE_DEVICES.
+    `device` is an index or a UUID, as in CUDA_VISIBLE_DEVICES.
     """
-    left = {"its driver does not answer"}
-    # A driver that hangs must not take along who waits for it.
+    left = {"the driver does not respond"}
+    # Use a thread so that a hung driver cannot block the caller.
     asking = threading.Thread(target=_ask, args=(device, set(ended), limit_s, left), daemon=True)
     asking.start()
     asking.join(limit_s + ANSWER_S)
@@ -52,7 +50,7 @@ def _ask(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
     counted = _still_there(device, ended, limit_s)
     left.clear()
     if counted:
-        left.add(f"its driver still counts processes {', '.join(map(str, counted))} there")
+        left.add(f"the driver still lists processes {', '.join(map(str, counted))}")
 
 
 def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
@@ -82,10 +80,10 @@ def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
 
 
 DEFAULT_GRACE_S = 5.0
-REMEMBERED = 64  # ends that are told again when the connection was lost
-CANNOT_RUN_STATUS = 127  # as a shell says it
+REMEMBERED = 64  # exits kept for resending after a reconnect
+CANNOT_RUN_STATUS = 127  # same status as a shell
 SWEEP_INTERVAL_S = 0.01
-DEVICE_LIMIT_S = 5.0  # for the driver, once the processes are gone
+DEVICE_LIMIT_S = 5.0  # wait for the driver after the processes have exited
 LOWEST_PRIORITY = 19
 
 log = logging.getLogger(__name__)
@@ -93,9 +91,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class _Run:
-    """One start of a command. `kill_at_s`: until then those that it has started may end by themselves.
+    """One run of a backfill job.
 
-    `device`: as CUDA names it; `seen`: those of its processes that are known.
+    `device` is its CUDA device and `seen` holds its known PIDs. Its children may exit by themselves until
+    `kill_at_s`.
     """
 
     fill: int
@@ -109,7 +108,7 @@ class _Run:
 
 
 class Fills:
-    """The table of runs. `send(event)` tells the controller."""
+    """Manages this node's backfill runs. `send(event)` notifies the controller."""
 
     def __init__(self, run_dir: Path, send: Callable[[BackfillEnded], None]) -> None:
         self._run_dir = run_dir
@@ -124,32 +123,35 @@ class Fills:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def begin(self, page_dir: Path, grace_s: float, *, guarded: bool) -> None:
-        """The job is known. `grace_s`: between SIGTERM and SIGKILL; `guarded`: users of `page_dir` have a
-        guardian already."""
-        self._pages = page_dir / "fill"  # what carries its mark ends with the users of the page folder
+        """Configure the runner for a job.
+
+        `grace_s` is the delay between SIGTERM and SIGKILL. `guarded` says that `segment_dir` already has a
+        guardian.
+        """
+        self._pages = page_dir / "fill"  # so that the directory's cleanup also kills backfill jobs
         self._grace_s, self._guarded = grace_s, guarded
 
     @property
     def known(self) -> dict[int, int]:
-        """The run of each fill job of whose end the controller has heard or will hear."""
+        """The latest run of each backfill job whose exit has been or will be reported."""
         return {event.fill: event.run for event in self._ended.values()} | {
             run.fill: run.run for run in self._runs.values()
         }
 
     def tell_again(self) -> None:
-        """The connection was lost, and what was said last perhaps with it."""
+        """Resend recent exits, which may have been lost with the connection."""
         for event in self._ended.values():
             self._send(event)
 
     def carry_out(self, action: StartBackfill | StopBackfill) -> None:
-        """Start or end one. A start is ignored while the node is being left."""
+        """Start or stop a backfill job. Starts are ignored during shutdown."""
         if isinstance(action, StopBackfill):
             self._end(action)
         elif not self._leaving and action.fill not in self._runs:
             self._start(action)
 
     async def end_all(self, grace_s: float = 0.0) -> None:
-        """The node is left: end them all, and wait until nothing is left of them."""
+        """Stop all backfill jobs for shutdown and wait until their processes are gone."""
         self._leaving = True
         for run in self._runs.values():
             self._order_to_leave(run, min(grace_s, self._grace_s))
@@ -160,7 +162,7 @@ class Fills:
             self._guardian = None
 
     def _start(self, action: StartBackfill) -> None:
-        """Start the command; that it cannot be started is its end."""
+        """Start the command. A failure to start is reported as an exit."""
         assert self._pages is not None
         if not self._guarded:
             self._guardian, self._guarded = Guardian(self._pages), True
@@ -182,10 +184,10 @@ class Fills:
             finally:
                 os.close(output)
         except (OSError, ValueError) as error:
-            why = f"it cannot be started: {error}"
+            why = f"cannot start the command: {error}"
             self._tell(BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why))
             return
-        with contextlib.suppress(OSError):  # gone already
+        with contextlib.suppress(OSError):  # already exited
             os.setpriority(os.PRIO_PGRP, process.pid, LOWEST_PRIORITY)
         run = self._runs[action.fill] = _Run(
             action.fill, action.run, mark, process, environment["CUDA_VISIBLE_DEVICES"], {process.pid}
@@ -200,7 +202,7 @@ class Fills:
             self._send(self._ended.get(action.fill, unknown))
 
     def _order_to_leave(self, run: _Run, grace_s: float) -> None:
-        """SIGTERM, the grace period, SIGKILL of all that it has started; a second order can only hasten it."""
+        """Send SIGTERM, then SIGKILL after the grace period. A second call can only shorten that period."""
         now_s = time.monotonic()
         if run.told_s is not None:
             run.kill_at_s = min(run.kill_at_s, now_s + grace_s)
@@ -215,14 +217,14 @@ class Fills:
         if grace_s > 0:
             _signal(all_of_them, signal.SIGTERM)
         if not await run.process.end(grace_s, told=True):
-            log.error("fill job %s does not end, not even by SIGKILL: it hangs in the kernel", run.fill)
+            log.error("backfill job %s survived SIGKILL and is stuck in the kernel", run.fill)
 
     def _spawn_sweep(self, run: _Run) -> None:
-        """Its first process has ended."""
+        """Start the cleanup after the run's main process has exited."""
         self._spawn(self._sweep(run))
 
     async def _sweep(self, run: _Run) -> None:
-        """End what it has left behind; only when nothing is left its slot counts as free."""
+        """Kill the run's remaining processes, and report its slot as free only once they are gone."""
         since_s, told = time.monotonic(), False
         while left := await asyncio.to_thread(_marked, run.mark):
             run.seen.update(left)
@@ -231,12 +233,14 @@ class Fills:
                 _signal(left, signal.SIGKILL)
             if not told and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
                 told = True
-                log.error("fill job %s: processes %s cannot be ended, its slot stays taken", run.fill, left)
+                log.error(
+                    "backfill job %s: cannot kill processes %s, so its slot stays occupied", run.fill, left
+                )
                 if self._leaving:
                     break
             await asyncio.sleep(1.0 if told else SWEEP_INTERVAL_S)
         if why := await asyncio.to_thread(await_cleared, run.device, run.seen, DEVICE_LIMIT_S):
-            log.error("fill job %s has ended, but its GPU may not be free: %s", run.fill, why)
+            log.error("backfill job %s has exited, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
         waited_s = 0.0 if run.told_s is None else time.monotonic() - run.told_s
         self._tell(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
@@ -252,7 +256,7 @@ class Fills:
         task.add_done_callback(self._tasks.discard)
 
     def _open_log(self, fill: int) -> int:
-        """All runs of one job append to one file."""
+        """Open the log that all runs of a backfill job append to."""
         folder = self._run_dir / "fill"
         folder.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
@@ -266,7 +270,7 @@ def _signal(pids: Iterable[int], number: int) -> None:
 
 
 def _marked(mark: str) -> list[int]:
-    """Living processes that were started with this mark, zombies not counted."""
+    """Return the processes that were started with this marker, excluding zombies."""
     found = []
     for pid in procfs.pids():
         if procfs.environment(pid).get("KEEPSTEP_PAGE") == mark:

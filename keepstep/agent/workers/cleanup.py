@@ -1,7 +1,7 @@
-"""Nothing is left behind: folders with a recorded owner, processes found by their environment.
+"""Creates and removes the agent's directories, and finds leftover processes by their environment.
 
-Every folder of an agent (pages in shared memory, the socket's) holds a file that names its owner, so
-that a later agent can tell leftovers of a dead one from a job that runs. It knows no messages.
+The segment directory and the socket directory each hold a file that names their owner. A later agent uses it
+to distinguish a dead agent's leftovers from a running job.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from keepstep.agent.workers import procfs
 
 SHARED_MEMORY = Path("/dev/shm")
-# Short and fixed: a Unix socket's path may have 107 bytes, and TMPDIR may be long.
+# A Unix socket path is limited to 107 bytes, and TMPDIR may be long.
 SOCKETS = Path("/tmp")
 PREFIX = "keepstep-"
 SWEEP_DEADLINE_S = 3.0
@@ -34,9 +34,9 @@ _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def make_page_dir(job: str, node: str) -> Path:
-    """The folder of this node's pages, readable by its owner only.
+    """Create this node's private directory for shared-memory segments.
 
-    Raises ValueError (a name that is no file name, a job that runs here already), OSError.
+    Raises OSError, or ValueError if the job name is invalid or the job already has an agent for this node.
     """
     if not _JOB.fullmatch(job):
         raise ValueError(f"job name {job!r} must be 1 to 64 letters, digits, dots, dashes")
@@ -45,35 +45,35 @@ def make_page_dir(job: str, node: str) -> Path:
     try:
         folder.mkdir(mode=0o700)
     except FileExistsError:
-        raise ValueError(f"job {job} has an agent for {node} on this machine already ({folder})") from None
+        raise ValueError(f"job {job} already has an agent for {node} on this machine ({folder})") from None
     own(folder)
     return folder
 
 
 def make_socket_dir() -> Path:
-    """A fresh folder for the socket, 0700, with a short path."""
+    """Create a private socket directory with a short path."""
     folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=SOCKETS))
     own(folder)
     return folder
 
 
 def remake_socket_dir(folder: Path) -> None:
-    """The same folder again: the workers of a dead agent know no other path. Raises OSError."""
+    """Recreate the previous agent's socket directory, the only path that its workers know. Raises OSError."""
     folder.mkdir(mode=0o700, exist_ok=True)
     if not is_mine(folder):
-        raise PermissionError(f"{folder} belongs to somebody else")
+        raise PermissionError(f"{folder} belongs to another user")
     own(folder)
 
 
 def belongs_to(socket_dir: Path, page_dir: Path) -> None:
-    """Note for whose workers a socket is: while they live it is kept for the agent that comes next."""
+    """Link a socket directory to its workers, so that it is kept for the next agent while they run."""
     (socket_dir / _PAGES).write_text(str(page_dir))
 
 
 def remove(folder: Path) -> None:
-    """Remove an agent's folder, and the job's folder above it once it is empty.
+    """Remove an agent's directory, and the job's parent directory once it is empty.
 
-    With the pages go the semaphores of loaders whose processes were spawned: a killed worker leaves them behind.
+    Also removes the semaphores of spawned DataLoader workers, which a killed worker leaves behind.
     """
     shutil.rmtree(folder, ignore_errors=True)
     if folder.parent.name.startswith(PREFIX):
@@ -84,7 +84,7 @@ def remove(folder: Path) -> None:
 
 
 def users_of(page_dir: Path) -> list[int]:
-    """Processes that were started with a page in this folder: workers and all that they started."""
+    """Return the workers with a segment in this directory and all their descendants."""
     within = f"{page_dir}/"
     return [
         pid for pid in procfs.pids() if procfs.environment(pid).get("KEEPSTEP_PAGE", "").startswith(within)
@@ -92,21 +92,21 @@ def users_of(page_dir: Path) -> list[int]:
 
 
 def end_users_of(page_dir: Path) -> bool:
-    """SIGKILL to all of them, until none is left. Blocks, at most SWEEP_DEADLINE_S; False when some stay."""
+    """Kill all processes that use the directory. Return False if some remain after SWEEP_DEADLINE_S."""
     deadline = time.monotonic() + SWEEP_DEADLINE_S
     while found := users_of(page_dir):
         if time.monotonic() > deadline:
-            log.error("processes could not be ended, they hang in the kernel: %s", found)
+            log.error("cannot kill processes that are stuck in the kernel: %s", found)
             return False
         for pid in found:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(0.01)  # the kernel needs a moment to take them down; the deadline stands above
+        time.sleep(0.01)  # give the kernel time to terminate them
     return True
 
 
 def end_strangers(page_dir: Path, living: Collection[int]) -> int:
-    """SIGKILL to all that belong to no living worker of this folder. Returns how many there were."""
+    """Kill the directory's processes that belong to no live worker, and return how many there were."""
     found = [
         pid
         for pid in users_of(page_dir)
@@ -119,10 +119,10 @@ def end_strangers(page_dir: Path, living: Collection[int]) -> int:
 
 
 def remove_stale() -> list[Path]:
-    """Remove what agents left behind that died without a chance to tidy up. Returns what was removed.
+    """Remove and return the directories of agents that died without cleaning up.
 
-    Folders whose workers still live stay, the socket's too: a restarted agent adopts those workers, and when
-    none comes they end themselves.
+    Directories with live workers are kept, including the socket directory. A restarted agent adopts those
+    workers, or else they exit by themselves.
     """
     removed = []
     candidates = [*_find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}"), *_find(SOCKETS, f"{PREFIX}*/{OWNER}")]
@@ -140,14 +140,14 @@ def _find(root: Path, pattern: str) -> list[Path]:
 
 
 def own(folder: Path) -> None:
-    """Write down that this process answers for the folder."""
+    """Record this process as the directory's owner."""
     found = procfs.stat(os.getpid())
     started = 0 if found is None else found.started
     (folder / OWNER).write_text(f"{os.getpid()} {started} {_pid_namespace()}\n")
 
 
 def _pages_of(folder: Path) -> Path:
-    """The folder of pages that another one goes with: its own, or what the socket's folder says."""
+    """Return the segment directory that a socket directory links to, or else the directory itself."""
     try:
         return Path((folder / _PAGES).read_text())
     except OSError:
@@ -155,7 +155,7 @@ def _pages_of(folder: Path) -> Path:
 
 
 def _pid_namespace() -> str:
-    """Numbers of processes mean something only within one (containers may share memory, not numbers)."""
+    """Return the PID namespace. Containers may share /dev/shm without sharing PIDs."""
     try:
         return os.readlink("/proc/self/ns/pid")
     except OSError:
@@ -163,7 +163,7 @@ def _pid_namespace() -> str:
 
 
 def is_mine(folder: Path) -> bool:
-    """Whether a folder belongs to this user and is no link to somewhere else."""
+    """Return whether a directory belongs to this user and is not a symlink."""
     try:
         status = folder.lstat()
     except OSError:
@@ -176,7 +176,7 @@ def _owner_lives(owner: Path) -> bool:
         pid_text, started_text, namespace = owner.read_text().split()
         pid, started = int(pid_text), int(started_text)
     except (OSError, ValueError):
-        return True  # being written, or not ours to judge
+        return True  # still being written, or in an unknown format
     if namespace != _pid_namespace():
         return True
     found = procfs.stat(pid)

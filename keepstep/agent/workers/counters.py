@@ -1,6 +1,6 @@
-"""What a worker's page says, read with doubt: only the worker writes it, and it may write anything.
+"""Validated reads of a worker's shared-memory counters, which a faulty worker can set to anything.
 
-A number that cannot be true is not passed on: the controller would refuse the report, and this node's agent with it.
+Impossible values are not forwarded, because the controller would reject the report and disconnect the agent.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from keepstep.wire.shared_memory import Page
 
 
 def phase_name(page: Page) -> str:
-    """The page's phase by name; a number that this version does not know is "unknown"."""
+    """Return the name of the worker's phase, or "unknown" for an invalid value."""
     try:
         return page.phase.name
     except ValueError:
@@ -19,19 +19,19 @@ def phase_name(page: Page) -> str:
 
 
 def step_of(page: Page) -> int | None:
-    """Committed steps; None when there cannot be so many."""
+    """Return the number of committed steps, or None if it is implausible."""
     step = page.step
     return step if step <= MOST_STEPS else None
 
 
 def published_of(page: Page) -> int:
-    """The newest step that all ranks are known to hold, 0 when there cannot be such a step."""
+    """Return the latest step that all ranks are known to hold, or 0 if it is implausible."""
     published = page.published
     return published if published <= MOST_STEPS else 0
 
 
 def lie_of(page: Page) -> str:
-    """What cannot be true of its counters, in words; "" when all of it can."""
+    """Return why the counters are invalid, or "" if they are valid."""
     claim = FailureReported(
         worker=page.worker, generation=0, reason="", step=page.step, published=page.published
     )

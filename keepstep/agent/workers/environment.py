@@ -1,4 +1,4 @@
-"""What a worker is started with: its command line and its environment."""
+"""Builds the command line and environment of worker processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
 
-# What another launcher around us may have left: a script that reads it early would take a wrong rank.
+# Variables that an outer launcher may have set. A script that reads them early would get the wrong rank.
 _FOREIGN = (
     "RANK",
     "GROUP_RANK",
@@ -26,7 +26,7 @@ _FOREIGN = (
     "LOCAL_RANK",
 )
 _FOREIGN_PREFIX = "TORCHELASTIC_"
-# A worker has the token as KEEPSTEP_TOKEN; where its launcher had it from is not its affair.
+# Launcher settings that workers do not inherit. Workers get the token as KEEPSTEP_TOKEN.
 _LAUNCHERS_OWN = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
 _START_SPARE = (
@@ -37,7 +37,7 @@ _START_SPARE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """Where one worker lives: its number, slot and files. `rank` is None for a spare."""
+    """A worker's identity, slot and file paths. `rank` is None for a spare."""
 
     worker: int
     node: str
@@ -52,7 +52,7 @@ class Place:
 
 
 def command_line(spec: JobSpec) -> list[str]:
-    """The words to execute, by `spec.launch`: script, module (python -m) or program (as it is)."""
+    """Return the command for `spec.launch`: a script, a module (python -m) or a program (run directly)."""
     match spec.launch:
         case "script":
             return [sys.executable, "-u", spec.script, *spec.args]
@@ -63,7 +63,7 @@ def command_line(spec: JobSpec) -> list[str]:
 
 
 def spare_command_line(spec: JobSpec) -> list[str]:
-    """The same for a worker without a rank: see `keepstep.trainer.runtime.spare_start`."""
+    """Return the command for a worker without a rank. See `keepstep.trainer.runtime.spare_start`."""
     return [sys.executable, "-u", "-c", _START_SPARE, *command_line(spec)]
 
 
@@ -75,7 +75,7 @@ def worker_environment(
     *,
     tls: TlsFiles | None = None,
 ) -> dict[str, str]:
-    """The whole environment of a worker. A spare sets its own rank variables when it is promoted."""
+    """Return a worker's complete environment. A spare sets its own rank variables when it is promoted."""
     found = _common_environment(spec, os.environ if base is None else base)
     found.update(
         KEEPSTEP_SOCKET=str(place.socket),
@@ -95,14 +95,14 @@ def worker_environment(
 
 
 def _add_torchrun_variables(found: dict[str, str], spec: JobSpec, place: Place) -> None:
-    """Those that depend on the launcher's flags come with `spec.env`."""
+    """Add torchrun's variables, except those that depend on launcher flags and come from `spec.env`."""
     per_node = spec.ranks_per_node or spec.world_size
     found.update(
         WORLD_SIZE=str(spec.world_size),
         ROLE_WORLD_SIZE=str(spec.world_size),
         GROUP_WORLD_SIZE=str(spec.world_size // per_node),
         LOCAL_RANK=str(place.slot),
-        # The same on every node, spares' too: a script may cut its mesh by it.
+        # Equal on all nodes, including spare nodes, because a script may derive its device mesh from it.
         LOCAL_WORLD_SIZE=str(per_node),
         TORCHELASTIC_RESTART_COUNT=str(place.restart_count),
         TORCHELASTIC_USE_AGENT_STORE="False",  # rank 0 hosts the store at MASTER_ADDR
@@ -124,7 +124,7 @@ def _add_torchrun_variables(found: dict[str, str], spec: JobSpec, place: Place) 
 
 
 def forkserver_environment(spec: JobSpec, page_dir: Path) -> dict[str, str]:
-    """What the workers' fork server imports with. It is no worker; whoever tidies up the pages' folder finds it."""
+    """Return the fork server's environment. KEEPSTEP_PAGE is set only so that cleanup finds the process."""
     found = _common_environment(spec, os.environ)
     own = {name: value for name, value in found.items() if not name.startswith("KEEPSTEP_")}
     return own | {"KEEPSTEP_PAGE": str(page_dir / "forkserver")}
@@ -137,7 +137,7 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
         if name not in (*_FOREIGN, *_LAUNCHERS_OWN) and not name.startswith(_FOREIGN_PREFIX)
     }
     found.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores
-    # A set of strings is walked by their hashes: a replacement must walk it as the worker before it did.
+    # Iteration order of string sets depends on hashes, and a replacement must match its predecessor.
     found.setdefault("PYTHONHASHSEED", "0")
     found.update(spec.env)
     return found
@@ -146,9 +146,10 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
 def fill_environment(
     action: StartBackfill, *, mark: str, base: Mapping[str, str] | None = None
 ) -> dict[str, str]:
-    """The environment of a fill job: the agent's own without the job's secrets, and which slot it has.
+    """Return a backfill job's environment: the agent's own without the job's secrets, plus the slot.
 
-    `KEEPSTEP_RESUME=1` when it ran before and had to leave. `mark` (as KEEPSTEP_PAGE) names what it starts.
+    `KEEPSTEP_RESUME=1` is set after a preemption. `mark` is passed as KEEPSTEP_PAGE and identifies the job's
+    processes.
     """
     inherited = os.environ if base is None else base
     found = {

@@ -1,7 +1,7 @@
-"""The agent's end of the fork server: workers that need not import torch, each in a tenth of a second.
+"""The client of the fork server, which starts workers in about 0.1 s because torch is already imported.
 
-The server (`keepstep.trainer.forkserver`) ends when this end is closed, also by the agent's death; workers that it
-has forked live on. It does not know workers: it turns a command into a process number.
+The server (`keepstep.trainer.forkserver`) exits when this connection closes, including when the agent dies.
+Forked workers keep running.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from keepstep.errors import UsageError
 
 log = logging.getLogger(__name__)
 
-# Importing from a shared file system can take minutes; a fork takes milliseconds, and the agent stands still for it.
+# Importing from a shared file system can take minutes. A fork takes milliseconds and blocks the agent.
 IMPORT_TIMEOUT_S = 600.0
 FORK_TIMEOUT_S = 10.0
 _MOST_BYTES = 1 << 16
 
 
 class ForkServer:
-    """A process that has imported `modules`. `environment`: what every worker has in common."""
+    """A server process that has imported `modules`. `environment` holds the variables common to all workers."""
 
     def __init__(self, modules: str, environment: Mapping[str, str]) -> None:
         self._ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -52,7 +52,7 @@ class ForkServer:
                 )
             )
         except (OSError, TimeoutError) as error:
-            raise UsageError(f"--preload: the imports did not end: {error or 'too slow'}") from None
+            raise UsageError(f"--preload: the imports did not finish: {error or 'timed out'}") from None
         if "error" in answer:
             raise UsageError(f"--preload: cannot import {answer['error']}")
         self._ours.settimeout(FORK_TIMEOUT_S)
@@ -68,7 +68,7 @@ class ForkServer:
         stderr: int,
         cpus: Collection[int] = (),
     ) -> int:
-        """Start `[python, -u, ...]`; returns the number of its process. Raises OSError."""
+        """Start `[python, -u, ...]` and return its PID. Raises OSError."""
         order = {
             "command": list(command),
             "environment": dict(environment),
@@ -82,14 +82,14 @@ class ForkServer:
         return int(answer["pid"])
 
     def reap(self, pid: int) -> None:
-        """The end of that worker has been read: its number may be given to others."""
+        """Let the server reap a worker whose exit status has been read, which frees its PID."""
         try:
             self._ours.send(json.dumps({"reap": pid}).encode())
         except OSError:
-            pass  # the server is gone, and with it the claim on the number
+            pass  # the server has exited and no longer holds the PID
 
     def close(self) -> None:
-        """End the server, not its workers. May be called twice."""
+        """Stop the server but not its workers. Idempotent."""
         self._ours.close()
         if self._process.poll() is None:
             self._process.kill()
@@ -98,12 +98,12 @@ class ForkServer:
     @staticmethod
     def _read(data: bytes) -> dict[str, Any]:
         if not data:
-            raise OSError("the fork server has ended")
+            raise OSError("the fork server has exited")
         return dict(json.loads(data))
 
 
 class Forks:
-    """What has to wait until this node's workers can be forked, and then by whom they are."""
+    """Starts the fork server and defers worker starts until its imports have finished."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
@@ -113,31 +113,31 @@ class Forks:
 
     @property
     def server(self) -> ForkServer | None:
-        """None: workers are started the ordinary way. Raises UsageError when the imports have failed."""
+        """The fork server, or None if workers start normally. Raises UsageError if the imports failed."""
         if self._trouble is not None:
             raise self._trouble
         return self._server
 
     def load(self, modules: str, environment: Callable[[], Mapping[str, str]]) -> None:
-        """Begin with the imports, once; only then `environment()` is asked for."""
+        """Start the imports. Only the first call has an effect and evaluates `environment()`."""
         if self._loading is None:
             self._server = ForkServer(modules, environment())
             self._loading = asyncio.create_task(self._load(self._server))
             self._loading.add_done_callback(self._go_on)
 
     def postpone(self, worker: int, start: Callable[[], None]) -> bool:
-        """Whether the imports are still under way; `start()` is then called after them."""
+        """If the imports are still running, schedule `start()` for when they finish and return True."""
         if self._loading is None or self._loading.done():
             return False
         self._postponed[worker] = start
         return True
 
     def call_off(self, worker: int) -> bool:
-        """Whether that worker's start was postponed; it does not come any more."""
+        """Cancel a worker's deferred start, and return whether there was one."""
         return self._postponed.pop(worker, None) is not None
 
     def close(self) -> None:
-        """End the server; the workers that it has forked live on."""
+        """Stop the server. Forked workers keep running."""
         if self._server is not None:
             self._server.close()
 

@@ -1,6 +1,6 @@
-"""How many files an agent may hold open: every worker of a job connects to the one that holds a generation's store.
+"""Raises the agent's open file limit, since every worker of a job connects to the agent that hosts the store.
 
-The agent raises its own soft limit to the hard one; its workers keep what they would have had without it.
+Workers keep the original limit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _inherited: tuple[int, int] | None = None
 
 
 def raise_open_files() -> None:
-    """Once, at the agent's start. What the machine refuses is left as it is."""
+    """Raise the soft limit towards the hard limit at startup, ignoring failures."""
     global _inherited
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = ENOUGH_FILES if hard == resource.RLIM_INFINITY else min(hard, ENOUGH_FILES)
@@ -26,7 +26,7 @@ def raise_open_files() -> None:
 
 
 def give_back(pid: int) -> None:
-    """A child that was just started: it gets the limit that this process was started with."""
+    """Give a new child process the limit that the agent was started with."""
     if _inherited is not None:
         with contextlib.suppress(OSError, ValueError):
             resource.prlimit(pid, resource.RLIMIT_NOFILE, _inherited)

@@ -1,6 +1,6 @@
-"""Which worker must hear what: the newest generation, who was ever a member, who is fenced.
+"""Tracks the latest generation, past members and fenced workers, without any I/O.
 
-Values only; it sends nothing. Fencing is derived: once a member and no longer one, never again.
+A worker is fenced permanently once it has been a member and no longer is.
 """
 
 from __future__ import annotations
@@ -14,33 +14,31 @@ from keepstep.wire.messages import AnnounceChange, Fenced
 
 
 class Announcements:
-    """What the controller has announced to this node so far."""
+    """The job membership that the controller has announced to this node."""
 
     def __init__(self) -> None:
         self.newest: Announce | None = None
-        self.certain = (
-            True  # False: out of the memory of an agent that died, which may lag behind its workers
-        )
-        # Pages and records of an earlier world (before a restart of every rank) say nothing about this one.
+        self.certain = True  # False if loaded from a previous agent, whose state may lag behind the workers
+        # The generation of the last full restart. Segments and state records from before it are obsolete.
         self.fresh_since = 0
-        self.protection: SetProtected | None = None  # the controller repeats it to a restarted agent
+        self.protection: SetProtected | None = None  # the controller resends it to a restarted agent
         self._standing_by: dict[int, StandBy] = {}
         self._released: set[int] = set()
         self._member_since: dict[int, int] = {}
         self._players: dict[int, dict[int, int]] = {}
-        self._missed_until = -1  # the newest generation that was over before this node heard of a newer one
+        self._missed_until = -1  # the latest generation that this node missed
 
     @property
     def generation(self) -> int | None:
-        """The newest generation's number."""
+        """The number of the latest generation."""
         return None if self.newest is None else self.newest.generation.number
 
     def whole(self, news: Announce | AnnounceChange) -> Announce:
-        """The announcement in full. Raises WireError when a change does not fit what is known here."""
+        """Expand a delta into a full announcement. Raises WireError if it does not apply to the known one."""
         return changed(self.newest, news) if isinstance(news, AnnounceChange) else news
 
     def accept(self, announce: Announce) -> bool:
-        """Note an announcement; a repeated one counts. False when a newer one is known."""
+        """Apply an announcement, including a repeated one. Return False if a newer one is known."""
         generation = announce.generation
         if self.newest is not None and generation.number < self.newest.generation.number:
             return False
@@ -66,33 +64,33 @@ class Announcements:
         return worker in self._released
 
     def may_end(self, worker: int) -> bool:
-        """Whether its end is nothing to wonder about: released, or fenced."""
+        """Return whether a worker is expected to exit because it was released or fenced."""
         return worker in self._released or self.fenced(worker) is not None
 
     def standing_by(self, worker: int) -> bool:
-        """Whether it is a spare: told so, and not promoted since."""
+        """Return whether a worker was made a spare and has not been promoted since."""
         return worker in self._standing_by and worker not in self._member_since
 
     def rank_of(self, worker: int) -> int | None:
-        """The rank in the newest generation."""
+        """Return a worker's rank in the latest generation."""
         return None if self.newest is None else self.newest.generation.rank_of(worker)
 
     def fenced(self, worker: int) -> str | None:
-        """Why a worker may not take part any more; None when it may."""
+        """Return why a worker is fenced, or None if it is not."""
         if self.newest is None or worker not in self._member_since:
             return None
         generation = self.newest.generation
         if worker in generation.members:
             return None
-        return f"worker {worker} has no place in generation {generation.number}: {self.newest.reason}"
+        return f"worker {worker} is not a member of generation {generation.number}: {self.newest.reason}"
 
     def news_for(self, worker: int) -> Announce | Fenced | None:
-        """What the newest announcement means for a worker; None before the first."""
+        """Return the latest announcement, Fenced for a fenced worker, or None before the first generation."""
         reason = self.fenced(worker)
         return self.newest if reason is None else Fenced(reason=reason)
 
     def greetings(self, worker: int) -> list[Announce | Fenced | StandBy | Release | SetProtected]:
-        """All that a worker missed before its connection was there, in order."""
+        """Return the messages that a worker missed before it connected, in order."""
         missed: list[Announce | Fenced | StandBy | Release | SetProtected] = []
         if self.protection is not None:
             missed.append(self.protection)
@@ -105,46 +103,47 @@ class Announcements:
         return missed
 
     def players(self, rank: int) -> list[int]:
-        """Every worker that ever played a rank of this world, the newest generation's first."""
+        """Return the workers that have run a rank since the last full restart, most recent first."""
         found = self._players.get(rank, {})
         return sorted(found, key=lambda worker: found[worker], reverse=True)
 
     def played_in(self, rank: int, worker: int) -> int:
-        """The newest generation in which a worker played a rank of this world; -1: never."""
+        """Return the latest generation since the last full restart in which a worker ran a rank, or -1."""
         return self._players.get(rank, {}).get(worker, -1)
 
     def standing(self, rank: int, worker: int, claimed: int) -> int:
-        """The newest generation in which a worker played a rank, when it says `claimed` itself; -1: as far as is known, none.
+        """Return the latest generation in which a worker ran a rank, or -1 if none is known.
 
-        It is believed only for a generation that this node has missed, not for one that is yet to be announced.
+        The worker's `claimed` generation is trusted only if this node missed it, not if it is yet to be
+        announced.
         """
         known = self.played_in(rank, worker)
         return claimed if known < 0 and claimed <= self._missed_until else known
 
     def speaks_for(self, worker: int, rank: int) -> bool:
-        """Whether a worker plays a rank, or did in this world; where that is not known (yet), it is believed."""
+        """Return whether a worker runs or ran a rank. Assumes that it does while the membership is uncertain."""
         own = self.rank_of(worker)
         if own is None:
             return self.newest is None or not self.certain or self.played_in(rank, worker) >= 0
         return own == rank
 
     def since_the_start(self, worker: int) -> bool:
-        """Whether a worker was a member of this world's first generation."""
+        """Return whether a worker has been a member since the last full restart."""
         return self._member_since.get(worker) == self.fresh_since
 
     def ranks_played(self, worker: int) -> list[int]:
-        """The ranks that a worker ever played in this world."""
+        """Return the ranks that a worker has run since the last full restart."""
         return [rank for rank, workers in self._players.items() if worker in workers]
 
     def forget(self, worker: int) -> None:
-        """A dead worker's page is gone: it no longer counts as a player."""
+        """Remove a dead worker from the rank history once its segment is deleted."""
         for workers in self._players.values():
             workers.pop(worker, None)
 
-    # ---- for the agent after this one -----------------------------------------------------------
+    # ---- persistence across agent restarts ----
 
     def to_state(self) -> dict[str, Any]:
-        """All of it as plain JSON values."""
+        """Return the state as JSON values."""
         return {
             "newest": None if self.newest is None else as_json(self.newest),
             "fresh_since": self.fresh_since,
@@ -156,10 +155,12 @@ class Announcements:
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        """Become what `to_state` described. Raises ValueError, KeyError, TypeError or WireError for anything else."""
+        """Load the result of `to_state`. Raises ValueError, KeyError, TypeError or WireError if it is
+        malformed.
+        """
         newest = None if state["newest"] is None else from_json(state["newest"])
         if newest is not None and not isinstance(newest, Announce):
-            raise ValueError("the newest generation is no announcement")
+            raise ValueError("the saved generation is not an Announce message")
         self.newest, self.certain = newest, False
         self.fresh_since = int(state["fresh_since"])
         self._missed_until = int(state.get("missed_until", -1))

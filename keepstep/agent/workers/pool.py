@@ -1,4 +1,4 @@
-"""This node's workers: processes with their page, slot and logs. It does not know the controller."""
+"""This node's worker processes with their shared-memory segments, slots and logs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from keepstep.wire.messages import JobSpec
 from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, Page
 from keepstep.wire.tls import TlsFiles
 
-# A rank's successor that is this many steps further holds records of its own for every step in question.
+# A replacement that is this many steps ahead has its own records for every step that may be needed.
 _SUPERSEDED_STEPS = 2
 _KEPT_GENERATIONS = 2
 
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class Worker:
-    """One worker of this node, living or dead. `python_pid`: who speaks for it, once it said Hello."""
+    """A live or dead worker of this node. `python_pid` is the process that sent its Hello."""
 
     number: int
     slot: int
@@ -61,19 +61,19 @@ class Worker:
     killed_on_purpose: bool = False
     died_in: int | None = None
     waited_mark: tuple[int, ...] | None = None
-    dying: WorkerExited | None = None  # what was told when its end began
+    dying: WorkerExited | None = None  # the early exit report, sent while the process is being killed
     before_init: bool = False
-    prepare: Prepare | None = None  # repeated when a spare that waited before init() connects again
+    prepare: Prepare | None = None  # resent when a spare that waited before init() reconnects
 
     @property
     def mark(self) -> tuple[int, ...]:
-        """What changes when it moves."""
+        """A value that changes whenever the worker makes progress."""
         page = self.page
         return page.generation, page.step, page.phase_since_ns, page.collectives
 
     @property
     def waited_elsewhere(self) -> bool:
-        """Whether ranks of other nodes wait for it, and it has not moved since they said so."""
+        """Whether ranks on other nodes wait for this worker and it has not progressed since they reported it."""
         return self.waited_mark is not None and self.waited_mark == self.mark
 
     @property
@@ -82,20 +82,23 @@ class Worker:
 
     @property
     def pid(self) -> int:
-        """The script's own process, once it has said Hello; until then the one that was started for it."""
+        """The PID of the process that sent Hello, or until then of the process that the agent started."""
         return self.python_pid or self.process.pid
 
     @property
     def status(self) -> int | None:
-        """How it ended, as the kernel or its own page says; None while it lives, or when nobody knows."""
+        """The exit status from the kernel or the worker's segment. None while it runs or if unknown."""
         if self.alive or self.process.status is not None:
             return self.process.status
         return self.page.exit_status if self.dying is None else self.dying.status
 
 
 class Workers:
-    """The table. `on_exit(worker, event)` runs as soon as a process has ended and its page was read; of one that is
-    killed also before, when it does nothing more."""
+    """The workers of this node.
+
+    `on_exit(worker, event)` runs once a process has exited and its segment has been read. For a process
+    killed by a signal it also runs earlier, as soon as the process stops executing.
+    """
 
     def __init__(
         self,
@@ -126,7 +129,7 @@ class Workers:
         return self._workers.get(number)
 
     def tell(self, number: int, message: object) -> None:
-        """Send a worker a message, if it listens."""
+        """Send a message to a worker if it is connected."""
         worker = self._workers.get(number)
         if worker is not None and isinstance(message, Prepare):
             worker.prepare = message
@@ -137,18 +140,18 @@ class Workers:
         return [worker for worker in self._workers.values() if worker.alive]
 
     def page_of(self, number: int) -> Page | None:
-        """The page of a worker, living or dead, as long as it is kept."""
+        """Return the segment of a live or dead worker, or None if it has been removed."""
         worker = self._workers.get(number)
         return None if worker is None else worker.page
 
     def postpone(self, number: int, spec: JobSpec, page_dir: Path, start: Callable[[], None]) -> bool:
-        """Whether a worker cannot be started yet, since what it needs is being imported; `start()` comes after it."""
+        """If modules are still being preloaded, schedule `start()` for afterwards and return True."""
         if spec.preload and spec.launch != "program":
             self._forks.load(spec.preload, partial(forkserver_environment, spec, page_dir))
         return self._forks.postpone(number, start)
 
     def call_off(self, number: int) -> bool:
-        """Whether this worker's start was postponed: it will not be started."""
+        """Cancel a worker's deferred start, and return whether there was one."""
         return self._forks.call_off(number)
 
     def start(
@@ -163,9 +166,9 @@ class Workers:
         master_addr: str = "",
         restart_count: int = 0,
     ) -> Worker:
-        """Start a worker's process. Raises UsageError when the command cannot be run, OSError for the rest."""
+        """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
         if number in self._workers:
-            raise UsageError(f"worker {number} was started before: ids are never used again")
+            raise UsageError(f"worker {number} was already started: worker IDs are never reused")
         page_path, stacks = _files(page_dir, number)
         page = Page.create(str(page_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
         place = Place(
@@ -191,14 +194,16 @@ class Workers:
         return worker
 
     def adopt(self, remembered: Iterable[RememberedWorker], page_dir: Path) -> None:
-        """Take over what an earlier agent had started: the living to watch, the dead for what their pages keep."""
+        """Adopt a previous agent's workers. Dead ones are included for the state in their segments."""
         for known in remembered:
             number = known.number
             page_path, stacks = _files(page_dir, number)
             try:
                 page = Page.open(str(page_path))
             except (OSError, WireError) as error:
-                log.error("worker %s is not adopted, its page is lost: %s", number, error)
+                log.error(
+                    "cannot adopt worker %s because its shared-memory segment is lost: %s", number, error
+                )
                 continue
 
             process = None
@@ -217,7 +222,7 @@ class Workers:
             )
 
     def describe(self) -> list[dict[str, Any]]:
-        """Every worker as the next agent shall find it."""
+        """Return the workers as JSON values for the state file."""
         return [
             asdict(
                 RememberedWorker(
@@ -235,8 +240,10 @@ class Workers:
         ]
 
     def account(self, untold: Collection[int]) -> dict[str, Any]:
-        """What an agent's hello says of them. `untold`: whose end is about to be told, with all that is known
-        of it, is not missed before that."""
+        """Return the worker fields of AgentHello.
+
+        Workers in `unreported` are listed as alive, because their detailed exit events are about to be sent.
+        """
         known = [worker for worker in self._workers.values() if worker.number not in untold]
         dead = [worker for worker in known if not worker.alive]
         since = self._announcements.fresh_since
@@ -250,8 +257,8 @@ class Workers:
         }
 
     def published(self) -> int:
-        """The newest step that all ranks are known to hold, over every page of this world."""
-        # A page of an earlier world (before every rank was restarted) would make a start look advanced.
+        """Return the latest step that all ranks are known to hold, according to the local segments."""
+        # Ignore segments from before a full restart, which would overstate the progress.
         fresh_since = self._announcements.fresh_since
         return max(
             (published_of(w.page) for w in self._workers.values() if w.page.generation >= fresh_since),
@@ -259,10 +266,10 @@ class Workers:
         )
 
     def drop_superseded(self) -> None:
-        """Remove the pages of workers that died long ago and whose ranks have newer records elsewhere."""
+        """Remove the segments of long-dead workers whose ranks have newer records elsewhere."""
         newest = self._announcements.generation or 0
         for worker in list(self._workers.values()):
-            if worker.died_in is not None and self._superseded(worker):  # large, so freed before the page
+            if worker.died_in is not None and self._superseded(worker):  # chunks are large: free them first
                 shutil.rmtree(chunk_directory(worker.page.path), ignore_errors=True)
             if (
                 worker.died_in is not None
@@ -277,7 +284,7 @@ class Workers:
                         path.unlink()
 
     def kill_all(self) -> None:
-        """SIGKILL to all at once."""
+        """Send SIGKILL to all workers."""
         for worker in self.living():
             worker.process.kill()
 
@@ -289,23 +296,25 @@ class Workers:
             worker.process.forward(number, grace_s, wrapper=wrapper)
 
     def is_spare(self, worker: Worker) -> bool:
-        """Whether it runs no rank. Before the first generation, that is only known of those that are waiting."""
+        """Return whether a worker has no rank. Before the first generation, only idle workers count as
+        spares.
+        """
         if self._announcements.newest is None:
             return phase_name(worker.page) == "PARKED"
         return worker.number not in self._announcements.newest.generation.members
 
     async def end_all(self, grace_s: float = 0.0) -> None:
-        """End all and wait for it, with `grace_s` seconds after SIGTERM."""
+        """Stop all workers and wait for them, allowing `grace_s` seconds after SIGTERM."""
         await asyncio.gather(*(worker.process.end(grace_s) for worker in self.living()))
 
     def release(self) -> None:
-        """Watch nobody any longer; the living go on."""
+        """Stop monitoring all workers and leave them running."""
         for worker in self._workers.values():
             worker.process.release()
         self.close()
 
     def close(self) -> None:
-        """Unmap every page; the files go with their folder."""
+        """Unmap all segments. The files are removed with their directory."""
         self._forks.close()
         for worker in self._workers.values():
             worker.page.close()
@@ -345,10 +354,10 @@ class Workers:
         self._on_exit(worker, replace(told, gone=True) if told else self._end_of(worker, worker.status))
 
     def dying(self, number: int, pid: int, deadly: int) -> None:
-        """A signal ends this process of a worker, and nothing of it runs any more."""
+        """Report an exit early, once a fatal signal has stopped the worker's process from executing."""
         worker = self._workers.get(number)
         if worker is not None and worker.alive and worker.dying is None and worker.process.pid == pid:
-            worker.process.kill()  # what it has started: a loader's worker holds its sockets open
+            worker.process.kill()  # kill the whole group, since DataLoader workers hold its sockets open
             worker.dying = replace(self._end_of(worker, -deadly), gone=False)
             self._on_exit(worker, worker.dying)
 
@@ -365,7 +374,7 @@ class Workers:
 
     def _superseded(self, dead: Worker) -> bool:
         if self.published() >= dead.page.step + _SUPERSEDED_STEPS:
-            return True  # every rank holds a later step, wherever its records lie
+            return True  # every rank holds a later step
         for rank in self._announcements.ranks_played(dead.number):
             players = self._announcements.players(rank)
             later = [self.page_of(number) for number in players[: players.index(dead.number)]]
@@ -376,5 +385,5 @@ class Workers:
 
 
 def _files(page_dir: Path, number: int) -> tuple[Path, Path]:
-    """Page and stacks of a worker."""
+    """Return the paths of a worker's segment and stack dump file."""
     return page_dir / f"worker-{number}.page", page_dir / f"worker-{number}.stacks"

@@ -1,7 +1,6 @@
-"""One process in a session of its own, watched by pidfd, ended together with its group.
+"""A process in its own session, monitored through a pidfd and killed together with its group.
 
-Either this agent started it, or an earlier one did and this one adopted it: then it is nobody's child
-here, and with which status it ended the kernel does not tell. It does not know workers, ranks or messages.
+An adopted process is not a child of this agent, so the kernel does not report its exit status.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from keepstep.agent.workers import procfs
 from keepstep.agent.workers.forkserver import ForkServer
 from keepstep.agent.workers.signals import group_members, signal_children
 
-# SIGKILL ends everything that can be ended at once; longer means a process stuck in the kernel.
+# A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
 STOPPED_CHECK_S = 0.1
 
 
 class Process:
-    """A leader of a process group. Make one by `start`, `adopt` or `past`, in the loop's own thread.
+    """A process group leader. Create it with `start`, `fork`, `adopt` or `exited` in the event loop's thread.
 
-    `status`: the exit code, or minus the signal's number; None while it runs, or when nobody knows.
-    `started`: when, in ticks since boot: with the pid it names the process for good.
+    `status` is the exit code or the negated signal number, and None while running or if unknown. `started` is
+    the start time in ticks since boot, which together with the PID identifies the process uniquely.
     """
 
     def __init__(
@@ -64,9 +63,10 @@ class Process:
         group_ends_with_it: bool = True,
         cpus: Collection[int] = (),
     ) -> Process:
-        """Start it. `on_exit()` runs in the loop as soon as it ended. Raises OSError.
+        """Start a process. `on_exit()` runs in the event loop when it exits. Raises OSError.
 
-        `group_ends_with_it`: what it has started is killed then; else that is the caller's affair.
+        With `kill_group_on_exit`, the rest of its group is killed at that point. Otherwise the caller must do
+        so.
         """
         with _affinity(cpus):
             child = subprocess.Popen(
@@ -76,7 +76,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
-                start_new_session=True,  # no terminal, no Ctrl-C of the launcher, a group of its own
+                start_new_session=True,  # detach from the terminal and the launcher's Ctrl-C
             )
         found = procfs.stat(child.pid)
         started = 0 if found is None else found.started
@@ -97,7 +97,7 @@ class Process:
         on_exit: Callable[[], None],
         cpus: Collection[int] = (),
     ) -> Process:
-        """The same of a Python command, by a process that has imported what it needs. Raises OSError."""
+        """Start a Python command through the fork server. Raises OSError."""
         pid = server.fork(command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus)
         found = procfs.stat(pid)
         process = cls(pid, 0 if found is None else found.started, on_exit, forked_by=server)
@@ -106,15 +106,15 @@ class Process:
 
     @classmethod
     def adopt(cls, pid: int, started: int, on_exit: Callable[[], None]) -> Process | None:
-        """Watch a process that an earlier agent started; None when it has ended.
+        """Monitor a process that a previous agent started, or return None if it has exited.
 
-        `on_exit()` runs in the loop as soon as it ends.
+        `on_exit()` runs in the event loop when it exits.
         """
         try:
             pidfd = os.pidfd_open(pid)
         except OSError:
             return None
-        # Looked at with the pidfd in hand: the number cannot change its owner in between.
+        # Check after opening the pidfd, to rule out PID reuse in between.
         if not _is_leader(pid, started):
             os.close(pidfd)
             return None
@@ -124,7 +124,7 @@ class Process:
 
     @classmethod
     def past(cls, pid: int, started: int, status: int | None) -> Process:
-        """One that ended while nobody watched; what is left of its group is the caller's affair."""
+        """Represent a process that exited while no agent was running. The caller must clean up its group."""
         process = cls(pid, started, lambda: None)
         process.status = status
         process._ended.set()
@@ -135,12 +135,12 @@ class Process:
         return not self._ended.is_set()
 
     def owns(self, pid: int) -> bool:
-        """Whether `pid` is this process or one of its group."""
+        """Return whether `pid` is this process or a member of its group."""
         found = procfs.stat(pid)
         return self.alive and found is not None and found.group == self.pid
 
     def send(self, number: int) -> None:
-        """Signal the leader alone; nothing happens when it has ended."""
+        """Signal only the leader, unless it has exited."""
         if self.alive:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, number)
@@ -157,27 +157,27 @@ class Process:
             self.send(number)
 
     def kill(self) -> None:
-        """SIGKILL to the whole group; a stopped process ends as well. Idempotent."""
+        """Send SIGKILL to the whole group, which also ends stopped processes. Idempotent."""
         if not self.alive:
             return
         if self._child is None:
             self.send(signal.SIGKILL)
             found = procfs.stat(self.pid)
             if found is not None and found.started != self.started:
-                return  # reaped by its new parent, and the number given to a stranger
-        # Until a child is reaped (by this agent) its number cannot be given to a stranger's group.
+                return  # its new parent reaped it and the PID was reused
+        # A child's PID cannot be reused for another group until this agent reaps it.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
     async def end(self, grace_s: float = 0.0, *, told: bool = False) -> bool:
-        """SIGTERM (unless it was `told` already), `grace_s` seconds, SIGKILL of the group.
+        """Send SIGTERM (unless `signalled`), wait `grace_s` seconds, then kill the group.
 
-        False when even that took too long.
+        Returns False if the process survives SIGKILL for KILL_DEADLINE_S.
         """
         deadline_s = time.monotonic() + grace_s
         if grace_s > 0 and not told and not self.signalled:
             self.send(signal.SIGTERM)
-        # A stopped process cannot answer SIGTERM: there is nothing to wait for.
+        # A stopped process cannot handle SIGTERM, so do not wait for it.
         while (left_s := deadline_s - time.monotonic()) > 0 and not self._stopped():
             if await self.wait(min(left_s, STOPPED_CHECK_S)):
                 return True
@@ -185,7 +185,7 @@ class Process:
         return await self.wait(KILL_DEADLINE_S)
 
     async def wait(self, timeout_s: float) -> bool:
-        """Wait until it ended; False at the timeout."""
+        """Wait for the process to exit. Return False on timeout."""
         try:
             await asyncio.wait_for(self._ended.wait(), timeout_s)
         except TimeoutError:
@@ -193,7 +193,7 @@ class Process:
         return True
 
     def release(self) -> None:
-        """Watch it no longer; it lives on."""
+        """Stop monitoring the process and leave it running."""
         if self._pidfd >= 0:
             asyncio.get_running_loop().remove_reader(self._pidfd)
             os.close(self._pidfd)
@@ -215,7 +215,8 @@ class Process:
             loop.remove_reader(self._pidfd)
             loop.call_later(STOPPED_CHECK_S, self._over)
             return
-        # The group first: a loader's worker holds sockets of the dead and would hide its end from the peers.
+        # Kill the group first. DataLoader workers hold the dead process's sockets open, hiding its exit from
+        # peers.
         if self._group_ends_with_it:
             self.kill()
         if self._child is not None:
@@ -225,9 +226,9 @@ class Process:
             self.status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
             self._child.returncode = (
                 self.status
-            )  # it is reaped: subprocess must not wait for that number again
+            )  # already reaped, so subprocess must not wait for this PID again
         elif self._forked_by is not None:
-            # Its parent, the server, keeps it as a zombie until it is told that this has been read.
+            # The fork server keeps the process as a zombie until its status has been read.
             found = procfs.stat(self.pid)
             if found is not None and found.state == "Z" and found.started == self.started:
                 self.status = os.waitstatus_to_exitcode(found.exit_code)
@@ -252,6 +253,6 @@ def _affinity(cpus: Collection[int]) -> Iterator[None]:
 
 
 def _is_leader(pid: int, started: int) -> bool:
-    """Whether this very process still runs, as the leader of its session."""
+    """Return whether this exact process is still running as its session's leader."""
     found = procfs.stat(pid)
     return found is not None and found.started == started and found.session == pid and found.state not in "ZX"

@@ -1,4 +1,4 @@
-"""Reads /proc: whatever has gone away in the meantime is None, never an exception."""
+"""Readers for /proc that return None or an empty result instead of raising if the process is gone."""
 
 from __future__ import annotations
 
@@ -10,10 +10,14 @@ _PF_EXITING = 0x4
 
 @dataclass(frozen=True, slots=True)
 class Stat:
-    """The parts of /proc/PID/stat that matter here. `started` (ticks since boot) tells a reused pid.
+    """Selected fields of /proc/PID/stat.
 
-    `cpu_ticks`: its own; `children_ticks`: of those that have ended and were waited for.
-    `ending`: its main thread does nothing more. `exit_code`: from then on, as waitpid(2) would give it.
+    Attributes:
+        cpu_ticks: The process's own CPU time.
+        started: The start time in ticks since boot, used to detect PID reuse.
+        children_ticks: The CPU time of reaped children.
+        exit_code: The status in waitpid(2) format, valid once `ending` is set.
+        ending: Whether the main thread is exiting.
     """
 
     state: str
@@ -27,25 +31,25 @@ class Stat:
 
 
 def read(pid: int, name: str, limit: int = 64 << 10) -> bytes | None:
-    """At most `limit` bytes of /proc/PID/name."""
+    """Return up to `limit` bytes of /proc/PID/name."""
     try:
         descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
     try:
         return os.read(descriptor, limit)
-    except OSError:  # the process ended between opening and reading, or it is not ours to read
+    except OSError:  # the process has just exited, or permission is denied
         return None
     finally:
         os.close(descriptor)
 
 
 def stat(pid: int) -> Stat | None:
-    """State and times of a process; a zombie still has them."""
+    """Return the state and times of a process, which may be a zombie."""
     line = read(pid, "stat", 4096)
     if not line:
         return None
-    # The name (in brackets) may hold anything, brackets and spaces too: the last one ends it.
+    # The name in parentheses may itself contain spaces and parentheses, so split at the last one.
     fields = line[line.rindex(b")") + 2 :].split()
     return Stat(
         state=fields[0].decode(),
@@ -60,7 +64,7 @@ def stat(pid: int) -> Stat | None:
 
 
 def io_bytes(pid: int) -> int | None:
-    """Bytes read and written through system calls since the start; None when it may not be read."""
+    """Return the bytes read and written through system calls, or None if that is not readable."""
     text = read(pid, "io", 4096)
     if not text:
         return None
@@ -69,19 +73,19 @@ def io_bytes(pid: int) -> int | None:
 
 
 def environment(pid: int) -> dict[str, str]:
-    """The environment that a process was started with, as far as it may be read."""
+    """Return the environment that a process was started with, as far as it is readable."""
     block = read(pid, "environ", 1 << 20) or b""
     pairs = (item.partition(b"=") for item in block.split(b"\0") if b"=" in item)
     return {os.fsdecode(name): os.fsdecode(value) for name, _, value in pairs}
 
 
 def pids() -> list[int]:
-    """Every process that is there now."""
+    """Return the PIDs of all processes."""
     return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
 
 
 def catches(pid: int, signal_number: int) -> bool:
-    """Whether a process has a handler for a signal: to an unprepared one it would be deadly."""
+    """Return whether a process has a handler for a signal."""
     for line in (read(pid, "status") or b"").splitlines():
         if line.startswith(b"SigCgt:"):
             return bool(int(line.split()[1], 16) >> (signal_number - 1) & 1)

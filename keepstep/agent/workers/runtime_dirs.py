@@ -1,6 +1,6 @@
-"""Where this node's pages and its socket lie, made once and removed with all who use them.
+"""The directories for this node's shared-memory segments and socket.
 
-An embedded agent has a guardian besides: should this process be killed, it removes them.
+An embedded agent also starts a guardian process, which removes them if the agent is killed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from keepstep.agent.workers import cleanup
 
 
 class Folders:
-    """Two folders: `pages` once the job is known, `sockets` before."""
+    """Owns the `sockets` directory, created at startup, and `segments`, created once the job is known."""
 
     def __init__(self) -> None:
         self.pages: Path | None = None
@@ -21,25 +21,25 @@ class Folders:
         self._guardian: Guardian | None = None
 
     def take_over(self, pages: Path, sockets: Path) -> None:
-        """Those of the agent before this one."""
+        """Reuse the previous agent's directories."""
         self.pages, self.sockets = pages, sockets
 
     def make_sockets(self) -> Path:
-        """Where the socket shall be. Raises OSError."""
+        """Return the socket directory, creating it if needed. Raises OSError."""
         self.sockets = self.sockets or cleanup.make_socket_dir()
         return self.sockets
 
     def make_pages(self, job: str, node: str) -> None:
-        """Raises OSError, and ValueError when the job runs here already."""
+        """Create the segment directory. Raises OSError, or ValueError if the job already runs here."""
         self.pages = cleanup.make_page_dir(job, node)
 
     def guard(self) -> None:
-        """From now on they go with this process."""
+        """Start a guardian that removes the directories when this process dies."""
         assert self.pages is not None and self.sockets is not None
         self._guardian = Guardian(self.pages, remove=(self.pages, self.sockets))
 
     def tidy(self, close: Callable[[], None]) -> None:
-        """End whoever uses them, `close` the pages, remove both. Blocks for seconds at most."""
+        """Kill the processes that use the directories, call `close`, and remove both. May block for seconds."""
         if self.pages is not None:
             cleanup.end_users_of(self.pages)
             close()

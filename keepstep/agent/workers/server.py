@@ -1,7 +1,7 @@
-"""The Unix socket on which this node's workers speak: who may, frames in, frames out.
+"""The Unix socket server for this node's workers.
 
-A connection is believed when it carries the job's token *and* the kernel says that the peer belongs
-to the worker's own process group. What a message means is decided elsewhere.
+A connection is accepted only if it presents the job's token *and* the kernel confirms that the peer is in the
+worker's process group. `Service` handles the messages.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 
 HELLO_TIMEOUT_S = 10.0
 MAX_CONNECTIONS = 1024
-# A worker that does not read (stopped, hung) must not fill the agent's memory.
+# A stopped or hung worker that does not read must not fill the agent's memory.
 MAX_UNSENT_BYTES = 4 * MAX_FRAME_BYTES
 
 log = logging.getLogger(__name__)
 
 
 class Link:
-    """One worker's control connection. Sending never waits."""
+    """One worker's control connection. Sending never blocks."""
 
     def __init__(self, writer: asyncio.StreamWriter, worker: int, pid: int) -> None:
         self.worker = worker
@@ -40,7 +40,7 @@ class Link:
         self._writer = writer
 
     def send(self, message: object) -> None:
-        """Queue a message; a peer that stopped reading long ago is cut instead."""
+        """Queue a message, or abort the connection if too much data is unsent."""
         _write(self._writer, message)
 
     def close(self) -> None:
@@ -48,27 +48,27 @@ class Link:
 
 
 class Service(Protocol):
-    """Whoever decides about workers' connections and messages."""
+    """Admits worker connections and handles their messages."""
 
     def refusal(self, hello: Hello, pid: int) -> str | None:
-        """Why this peer may not speak as that worker; None when it may."""
+        """Return the reason why this process may not connect as that worker, or None to accept it."""
 
     def connected(self, link: Link) -> None: ...
 
     def received(self, link: Link, message: Any) -> None:
-        """Raises WireError for a message that no worker may send."""
+        """Handle a message. Raises WireError if a worker may not send it."""
 
     def lied(self, worker: int, reason: str) -> None:
-        """A worker sent what cannot be."""
+        """Handle a worker that sent an invalid message."""
 
     def disconnected(self, link: Link) -> None: ...
 
     def dying(self, worker: int, pid: int, number: int) -> None:
-        """A signal ends this process: nothing of it runs any more, though it is not gone yet."""
+        """Handle a process that has received a fatal signal and no longer executes, but has not exited yet."""
 
 
 class WorkerSocket:
-    """Listens at `path` (its folder must be the owner's alone) until `close`."""
+    """Listens at `path` until `close`. The directory must be private to its owner."""
 
     def __init__(self, path: Path, token: str, desk: Service, store: GenerationStore) -> None:
         self.path = path
@@ -79,12 +79,12 @@ class WorkerSocket:
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def open(self) -> None:
-        """Raises OSError, for instance when the path is longer than the kernel takes (107 bytes)."""
+        """Start listening. Raises OSError, for example if the path exceeds the kernel's limit of 107 bytes."""
         self._server = await asyncio.start_unix_server(self._serve, self.path)
         os.chmod(self.path, 0o600)
 
     async def close(self) -> None:
-        """Cut every connection and remove the socket."""
+        """Abort all connections and remove the socket."""
         if self._server is not None:
             self._server.close()
         for writer in list(self._writers):
@@ -105,9 +105,9 @@ class WorkerSocket:
                 ]
                 await serve(hello, pid, reader, writer)
         except WireError as error:
-            log.warning("a worker's connection was cut: %s", error)
+            log.warning("closed a worker's connection: %s", error)
         except (ConnectionError, TimeoutError, asyncio.CancelledError):
-            pass  # the peer went away, or the agent closes: nobody is left to be told
+            pass  # the peer disconnected or the agent is shutting down
         finally:
             self._writers.discard(writer)
             writer.close()
@@ -115,16 +115,16 @@ class WorkerSocket:
     async def _greet(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Hello | None, int]:
-        """The peer's Hello and its pid as the kernel tells it; None instead of a refused Hello."""
+        """Return the peer's Hello, or None if it is rejected, and its PID as reported by the kernel."""
         data = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
         hello = None if data is None else decode(data)
         if not isinstance(hello, Hello):
-            raise WireError("the first message was no Hello")
+            raise WireError("the first message was not a Hello")
         pid, uid = _peer(writer)
         reason = self._refusal(hello, pid, uid)
         if reason is None:
             return hello, pid
-        log.warning("refused a connection as worker %s from process %s: %s", hello.worker, pid, reason)
+        log.warning("rejected a connection as worker %s from process %s: %s", hello.worker, pid, reason)
         _write(writer, Fenced(reason=reason))
         await writer.drain()
         return None, pid
@@ -133,7 +133,7 @@ class WorkerSocket:
         if not hmac.compare_digest(hello.token.encode(), self._token):
             return "the token does not match this job's"
         if hello.version != PROTOCOL_VERSION:
-            return f"the worker speaks protocol {hello.version}, this agent {PROTOCOL_VERSION}"
+            return f"the worker uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
         if uid != os.getuid():
             return f"the peer runs as user {uid}, not {os.getuid()}"
         return self._desk.refusal(hello, pid)
@@ -147,7 +147,7 @@ class WorkerSocket:
             while (data := await read_frame(reader)) is not None:
                 try:
                     self._desk.received(link, decode(data))
-                except WireError as error:  # a stream that breaks off in mid-message is none: that is a death
+                except WireError as error:  # excludes a truncated frame, which indicates a crash
                     self._desk.lied(hello.worker, str(error))
                     raise
         finally:
@@ -172,7 +172,7 @@ class WorkerSocket:
 
 
 def _peer(writer: asyncio.StreamWriter) -> tuple[int, int]:
-    """Process and user at the other end, from the kernel."""
+    """Return the peer's PID and UID as reported by the kernel."""
     sock = writer.get_extra_info("socket")
     size = struct.calcsize("3i")
     pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
@@ -183,11 +183,11 @@ def _write(writer: asyncio.StreamWriter, message: object) -> None:
     if writer.transport.is_closing():
         return
     if writer.transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
-        log.warning("a worker's connection was cut: it does not read what it is sent")
+        log.warning("closed a worker's connection: the worker has stopped reading")
         writer.transport.abort()
         return
     try:
         writer.write(frame(encode(message)))
-    except WireError as error:  # larger than a frame: only this peer is to suffer, not who caused the answer
-        log.warning("a worker's connection was cut: %s", error)
+    except WireError as error:  # too large: fail this connection, not the one that triggered the reply
+        log.warning("closed a worker's connection: %s", error)
         writer.transport.abort()

@@ -1,4 +1,4 @@
-"""The workers' side of the agent: who may connect, what they are told, where their messages go."""
+"""Admits this node's workers, validates their messages and routes them."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _FORWARDED = (
 )
 
 
-# What speaks of a rank's state: only its player knows.
+# Messages about a rank's state, which only the rank's worker may send.
 _OF_THE_OWN_RANK = (FingerprintTaken, ReplayLogStored, StateDescribed)
 
 
@@ -84,24 +84,24 @@ class Desk:
         self._greeted = greeted
 
     def refusal(self, hello: Hello, pid: int) -> str | None:
-        """Why this peer may not speak as that worker; None when it may."""
+        """Return the reason why this process may not connect as that worker, or None to accept it."""
         worker = self._workers.get(hello.worker)
         if worker is None or not worker.alive:
-            return f"this node has no living worker {hello.worker}"
+            return f"this node has no live worker {hello.worker}"
         if not worker.process.owns(pid):
             return f"process {pid} does not belong to worker {hello.worker}"
         if hello.role == "store":
             return self._announcements.fenced(hello.worker)
         if hello.role == "control" and worker.link is not None and worker.link.pid != pid:
-            return f"worker {hello.worker} is connected already"
+            return f"worker {hello.worker} is already connected"
         return None
 
     def connected(self, link: Link) -> None:
-        """Welcome it, and tell it what it missed."""
+        """Send Welcome, followed by the messages that the worker missed."""
         worker, spec = self._workers.get(link.worker), self.spec
         assert worker is not None and spec is not None
         if worker.link is not None:
-            worker.link.close()  # the same process says Hello again: its older connection is dead
+            worker.link.close()  # the same process reconnected, so its old connection is dead
         worker.link, worker.python_pid = link, link.pid
         self._greeted(link.worker)
         link.send(
@@ -125,35 +125,37 @@ class Desk:
             link.send(message)
 
     def received(self, link: Link, message: Any) -> None:
-        """Answer a worker's message or pass it on. Raises WireError for one that no worker may send."""
+        """Reply to a worker's message or forward it. Raises WireError if a worker may not send it."""
         self._doubt(link.worker, message)
         if isinstance(message, WorkerIdle) and (worker := self._workers.get(link.worker)) is not None:
             worker.before_init = message.readiness == BEFORE_INIT
         match message:
             case FailureReported():
                 published = max(message.published, self._workers.published())
-                # While the controller is away this waits, and training stands.
+                # While the controller is unreachable, this report stays queued and training stalls.
                 self._send(replace(message, published=published, first_evidence_s=time.monotonic()))
             case Fetch():
                 self._peers.fetch(link.worker, message, link.send)
             case ReplayLogStored():
-                if self._announcements.speaks_for(link.worker, message.rank):  # else it is fenced, and late
+                if self._announcements.speaks_for(
+                    link.worker, message.rank
+                ):  # else it is a late message from a fenced worker
                     self._peers.journals.keep(message.rank, message.data, whole=message.whole)
             case ScriptFailed() | ScriptEnded() | UsageRejected():
                 self._send(message)
-                link.send(ExitReasonReceived())  # else its end could be seen before this is read
+                link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason
             case _ if isinstance(message, _FORWARDED):
                 self._send(message)
             case _:
-                raise WireError(f"{type(message).__name__} is nothing that a worker may say")
+                raise WireError(f"{type(message).__name__} is not a valid message from a worker")
 
     def _doubt(self, worker: int, message: Any) -> None:
-        """Raises WireError for what this worker may not say, or what cannot be true."""
+        """Raise WireError if the message is implausible or this worker may not send it."""
         if getattr(message, "worker", worker) != worker:
-            raise WireError(f"worker {worker} speaks for worker {message.worker}")
+            raise WireError(f"worker {worker} sent a message as worker {message.worker}")
         world_size = self.spec.world_size if self.spec is not None else 0
         known = self._announcements
-        # A worker hears of generations through its agent alone; before the first there is none to speak of.
+        # A worker learns generations only from its agent, so it cannot know a newer one (-1: none yet).
         newest = (-1 if known.generation is None else known.generation) if known.certain else None
         reason = doubt(message, world_size=world_size, newest=newest)
         if reason is not None:
@@ -162,18 +164,20 @@ class Desk:
             own = known.rank_of(worker)
             if own is not None or known.fenced(worker) is None:
                 played = "no rank" if own is None else f"rank {own}"
-                raise WireError(f"worker {worker} plays {played} and speaks for rank {message.rank}")
+                raise WireError(f"worker {worker} runs {played} but sent a message for rank {message.rank}")
 
     def lied(self, worker: int, reason: str) -> None:
-        """It cannot be believed any more: whoever decides will fence it."""
+        """Report a worker that violated the protocol, so that the controller fences it."""
         self._send(WorkerSuspected(worker=worker, reason=f"it breaks the protocol: {reason}"))
 
     def disconnected(self, link: Link) -> None:
-        """Its end is seen by the pidfd; a lost connection alone means nothing."""
+        """Forget the connection. This does not imply an exit, which is detected through the pidfd."""
         worker = self._workers.get(link.worker)
         if worker is not None and worker.link is link:
             worker.link = None
 
     def dying(self, worker: int, pid: int, number: int) -> None:
-        """Recovery need not wait until the kernel has taken it apart; its slot has to."""
+        """Report the exit early. Recovery can start before the kernel has freed the process, but its slot
+        stays taken.
+        """
         self._workers.dying(worker, pid, number)

@@ -11,7 +11,7 @@ LOADER_WORKER_NAME = b"pt_data_worker\n"
 
 
 def group_members(leader: int) -> list[int]:
-    """The running processes of a group, without its leader."""
+    """Return the running processes of a group, excluding its leader."""
     return [
         pid
         for pid in procfs.pids()

@@ -1,7 +1,7 @@
-"""What a stand-alone agent leaves written down, so that its successor can take over its workers.
+"""The state file that lets a restarted standalone agent adopt its workers.
 
-One small file in the folder of the pages, replaced by a rename each time; and a lock on that folder, held
-for as long as an agent lives, so that no two ever look after the same workers. It decides nothing.
+The file is in the segment directory and is replaced atomically. Each agent holds a lock on that directory
+while it runs, so two agents never manage the same workers.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RememberedWorker:
-    """One worker as the state file has it. `alive`: as far as the agent knew."""
+    """A worker's entry in the state file. `alive` is its last known state."""
 
     number: int
     slot: int
@@ -48,7 +48,7 @@ class RememberedWorker:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Remembered:
-    """What an earlier agent of this node knew. `lock`: the folder's, ours now."""
+    """The state saved by this node's previous agent. `lock` is the directory lock, now held by this process."""
 
     page_dir: Path
     socket: Path
@@ -60,7 +60,7 @@ class Remembered:
 
 
 class Memory:
-    """Keeps the state file up to date. `describe()`: workers, announcements, and the peers' address."""
+    """Writes the state file. `describe()` returns the workers, the membership and the peer address."""
 
     def __init__(
         self,
@@ -87,19 +87,19 @@ class Memory:
         self._failing = False
 
     def soon(self) -> None:
-        """Write it when the loop has done what it is at: first the news, then the bookkeeping."""
+        """Schedule a write for the next event loop iteration, so that it does not delay the current message."""
         if not self._due:
             self._due = True
             asyncio.get_running_loop().call_soon(self.now)
 
     def conclude(self) -> None:
-        """The agent leaves its workers to the next one: what is due now is the last word."""
+        """Flush a scheduled write and ignore all later ones."""
         if self._due:
             self.now()
         self._concluded = True
 
     def now(self) -> None:
-        """Write it. A full shared memory costs the adoption, not the training: said once."""
+        """Write the file. A failure, such as full shared memory, prevents only adoption and is logged once."""
         if self._concluded:
             return
         self._due = False
@@ -111,14 +111,17 @@ class Memory:
             draft.rename(self._file)
         except OSError as error:
             if not self._failing:
-                log.error("should this agent die, its successor will not know its workers: %s", error)
+                log.error(
+                    "cannot save the agent's state, so its workers cannot be adopted after a restart: %s",
+                    error,
+                )
             self._failing = True
         else:
             self._failing = False
 
 
 def lock(page_dir: Path) -> int | None:
-    """Take the folder's lock until this process ends; None while another agent holds it. Raises OSError."""
+    """Lock the directory and return the descriptor, or None if another agent holds it. Raises OSError."""
     descriptor = os.open(page_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -129,9 +132,10 @@ def lock(page_dir: Path) -> int | None:
 
 
 def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
-    """What the dead agent of this node and run has left, if any.
+    """Load the state of the previous agent for this node and run, if any.
 
-    Raises UsageError when it still lives, or when its workers do and speak another protocol.
+    Raises UsageError if that agent is still running, or if its workers are running with another protocol
+    version.
     """
     wanted = _identity(node, run_dir, token)
     for file in cleanup.SHARED_MEMORY.glob(f"{cleanup.PREFIX}*/{glob.escape(node)}/{STATE_FILE}"):
@@ -143,20 +147,20 @@ def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
         try:
             descriptor = lock(file.parent)
         except OSError:
-            continue  # removed this very moment
+            continue  # the directory was just removed
         if descriptor is None:
             owner = (file.parent / cleanup.OWNER).read_text().split()[0]
-            raise UsageError(f"the agent of {node} for this run is running already (process {owner})")
+            raise UsageError(f"the agent of {node} for this run is already running (process {owner})")
         if (spoken := raw.get("protocol")) != PROTOCOL_VERSION and cleanup.users_of(file.parent):
             os.close(descriptor)
             raise UsageError(
-                f"the workers of this run on {node} speak protocol {spoken}, this agent {PROTOCOL_VERSION}: "
-                "they are left running, start an agent of their version"
+                f"the workers of this run on {node} use protocol {spoken}, but this agent uses "
+                f"{PROTOCOL_VERSION}: they are left running, start an agent of their version"
             )
         try:
             found = _remembered(file, descriptor)
         except (ValueError, KeyError, TypeError, AttributeError, WireError) as error:
-            log.error("%s cannot be read, the workers of this node are not adopted: %s", file, error)
+            log.error("cannot read %s, so this node's workers are not adopted: %s", file, error)
             os.close(descriptor)
             continue
         if found is not None:
@@ -166,7 +170,7 @@ def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
 
 
 def _identity(node: str, run_dir: Path, token: str) -> dict[str, str]:
-    # Only a digest: the token itself lies in one file only.
+    # Store only a digest, so that the token itself stays in a single file.
     return {"node": node, "run_dir": str(run_dir), "token": hashlib.sha256(token.encode()).hexdigest()}
 
 
@@ -180,14 +184,14 @@ def _read(file: Path) -> dict[str, Any] | None:
 
 
 def _remembered(file: Path, descriptor: int) -> Remembered | None:
-    """Read again with the lock in hand: the dead agent may have written until a moment ago."""
+    """Parse the file again under the lock, since the previous agent may have just written to it."""
     raw = _read(file)
     if raw is None:
         return None
     spec = stored_job_spec(raw["spec"])
     if not isinstance(spec, JobSpec):
-        raise ValueError("no job is described")
-    Announcements().load(raw["announcements"])  # raises for what cannot be read
+        raise ValueError("the state file has no job spec")
+    Announcements().load(raw["announcements"])  # raises if malformed
     return Remembered(
         page_dir=file.parent,
         socket=Path(raw["socket"]),

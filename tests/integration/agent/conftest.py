@@ -1,4 +1,4 @@
-"""A real agent against a controller made of one WebSocket server, for tests with real processes."""
+"""Runs a real agent and real worker processes against a fake controller."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WAIT_S = 20.0
 
 
 class Node:
-    """An agent that runs, and the controller's end of its connection."""
+    """A running agent and the fake controller that it is connected to."""
 
     def __init__(self, run_dir: Path, code: str, **spec: Any) -> None:
         self.job = f"test-{secrets.token_hex(4)}"
@@ -43,7 +43,7 @@ class Node:
         self.agent: Agent
         self.running: asyncio.Task[None]
         self.url = ""
-        self.refusal: tuple[int, str] | None = None  # what every agent is told from now on
+        self.refusal: tuple[int, str] | None = None  # if set, the close code and reason for every new agent
         self.refused = 0
         self._server: Any = None
         self._connections: dict[str, ServerConnection] = {}
@@ -68,7 +68,7 @@ class Node:
 
         class Connection(ServerConnection):
             def acknowledge_pings(self, data: bytes) -> None:
-                if not data:  # a pong that nobody asked for
+                if not data:  # an unsolicited pong is a heartbeat
                     heartbeats_s.append(time.monotonic())
                 super().acknowledge_pings(data)
 
@@ -78,7 +78,7 @@ class Node:
         self.url = f"ws://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/agent"
 
     async def vanish(self) -> int:
-        """The controller dies; returns its port."""
+        """Stop the fake controller and return its port."""
         port: int = self._server.sockets[0].getsockname()[1]
         self._connected.clear()
         self._connections.clear()
@@ -114,7 +114,7 @@ class Node:
                 await socket.send(encode(message))
 
     async def event(self, kind: type, timeout_s: float = WAIT_S, **fields: Any) -> Any:
-        """The first event of a kind with these fields, waited for."""
+        """Wait for the first event of this type with these field values."""
 
         def find() -> Any:
             for event in self.events:
@@ -159,7 +159,7 @@ class Node:
         return "\n".join(f"{path.name}: {path.read_text(errors='replace')[-2000:]}" for path in found)
 
     async def until(self, condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> Any:
-        """Wait for something that announces itself by no event."""
+        """Poll a condition that no event reports."""
         deadline = time.monotonic() + timeout_s
         while not (value := condition()):
             assert time.monotonic() < deadline, f"{what}: {self.logs()}"
@@ -169,7 +169,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Any:
-    """`async with node(code, ...) as n`: an agent whose workers run `code`."""
+    """Return a context manager, `node(code, ...)`, that runs an agent whose workers execute `code`."""
 
     @asynccontextmanager
     async def start(code: str, *, config: dict[str, Any] | None = None, **spec: Any) -> AsyncIterator[Node]:

@@ -1,4 +1,4 @@
-"""Fill jobs on a real agent: with the slot's device and their own log, and gone to the last process when told."""
+"""Backfill jobs on a real agent: their device, their log and the cleanup of all their processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keepstep.core.events import BackfillEnded
 from keepstep.wire.messages import Stop
 from tests.unit.monitor.sources.test_nvml import compile_library
 
-# It takes SIGTERM and uses its grace; beside it live a child that does so later, and a daemon that does not hear it.
+# Exits on SIGTERM. It starts a child that exits slowly and a daemon in a session of its own.
 FAMILY = textwrap.dedent("""
     import os, signal, subprocess, sys, time
     SLOW = "import signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.3), print('saved', flush=True), sys.exit(0)));"
@@ -49,31 +49,31 @@ def gone(pid: int) -> bool:
     return found is None or found.state in "ZX"
 
 
-def test_all_that_it_has_started_is_gone_before_it_counts_as_gone_and_the_grace_is_for_all(node: Any) -> None:
+def test_stop_gives_all_descendants_the_grace_period_and_waits_for_them(node: Any) -> None:
     async def story() -> None:
         async with node("pass", fill_grace_s=15.0) as n:
             await n.send(fill(1, FAMILY, run=2, resume=True))
-            await n.until(lambda: "ready" in log(n) and "child" in log(n), "it did not begin")
+            await n.until(lambda: "ready" in log(n) and "child" in log(n), "the backfill job did not start")
             words = next(line for line in log(n).splitlines() if line.startswith("daemon")).split()
             daemon = int(words[1])
-            assert words[2:] == ["19", "2"], "its priority and its device"
+            assert words[2:] == ["19", "2"], "wrong priority or device"
             shown = log(n)
             assert "'KEEPSTEP_RESUME': '1'" in shown and "'KEEPSTEP_SLOT': '2'" in shown
             assert n.token not in shown and "SOCKET" not in shown
             await n.send(
                 StopBackfill(fill=1, run=1, node="node-a")
-            )  # of its first run: nothing happens to this one
+            )  # names an earlier run, so the current one is unaffected
             await n.event(BackfillEnded, fill=1, run=1)
             assert not gone(daemon)
             await n.send(StopBackfill(fill=1, run=2, node="node-a"))
             ended = await n.event(BackfillEnded, fill=1, run=2)
-            assert ended.status == 3 and "saved" in log(n), "its child had its grace as well"
+            assert ended.status == 3 and "saved" in log(n), "the child must get the grace period too"
             assert gone(daemon), "a child in a session of its own was left"
 
     asyncio.run(story())
 
 
-def test_who_does_not_leave_is_killed_at_the_end_of_the_grace_and_not_before(node: Any) -> None:
+def test_job_that_ignores_sigterm_is_killed_after_the_grace_period(node: Any) -> None:
     stubborn = (
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready'); time.sleep(300)"
     )
@@ -81,7 +81,7 @@ def test_who_does_not_leave_is_killed_at_the_end_of_the_grace_and_not_before(nod
     async def story() -> None:
         async with node("pass", fill_grace_s=0.6) as n:
             await n.send(fill(1, stubborn))
-            await n.until(lambda: "ready" in log(n), "it did not begin")
+            await n.until(lambda: "ready" in log(n), "the backfill job did not start")
             await n.send(StopBackfill(fill=1, run=1, node="node-a"))
             ended = await n.event(BackfillEnded, fill=1)
             assert ended.status == -signal.SIGKILL and ended.waited_s >= 0.6
@@ -89,11 +89,11 @@ def test_who_does_not_leave_is_killed_at_the_end_of_the_grace_and_not_before(nod
     asyncio.run(story())
 
 
-def test_a_stopped_one_is_not_waited_for(node: Any) -> None:
+def test_stopped_job_is_killed_without_waiting(node: Any) -> None:
     async def story() -> None:
         async with node("pass", fill_grace_s=60.0) as n:
             await n.send(fill(1, "import os, time; print('pid', os.getpid()); time.sleep(300)"))
-            await n.until(lambda: log(n).endswith("\n"), "it did not begin")
+            await n.until(lambda: log(n).endswith("\n"), "the backfill job did not start")
             pid = int(log(n).split()[1])
             os.kill(pid, signal.SIGSTOP)
             await n.until(lambda: procfs.stat(pid).state == "T", "not stopped")
@@ -121,8 +121,8 @@ print(await_cleared("1", {71}, 30.0) == "", 0.2 < time.monotonic() - began_s < 2
 """
 
 
-def test_the_gpu_is_free_when_the_driver_has_cleared_its_processes_away(tmp_path: Path) -> None:
-    """Process 71 is on GPU 1, and is gone from there a moment after its end."""
+def test_gpu_is_free_once_the_driver_no_longer_lists_the_processes(tmp_path: Path) -> None:
+    """The fake driver lists process 71 on GPU 1 until shortly after its exit."""
     library = tmp_path / "libnvidia-ml.so.1"
     compile_library(library)
     there = {"LD_LIBRARY_PATH": str(tmp_path), "FAKE_NVML": str(tmp_path / "gpus")}
@@ -133,11 +133,11 @@ def test_the_gpu_is_free_when_the_driver_has_cleared_its_processes_away(tmp_path
         text=True,
         timeout=60,
     )
-    counted = "its driver still counts processes 71 there"
+    counted = "the driver still lists processes 71"
     assert done.stdout.splitlines() == [counted, "True True", "True True"], done.stderr
 
 
-def test_its_own_end_and_a_command_that_cannot_be_run_are_told(node: Any) -> None:
+def test_exit_and_start_failure_are_reported(node: Any) -> None:
     async def story() -> None:
         async with node("pass") as n:
             await n.send(fill(1, "raise SystemExit(7)"))
@@ -152,11 +152,11 @@ def test_its_own_end_and_a_command_that_cannot_be_run_are_told(node: Any) -> Non
     asyncio.run(story())
 
 
-def test_it_ends_with_its_agent(node: Any) -> None:
+def test_backfill_job_stops_with_the_agent(node: Any) -> None:
     async def story() -> None:
         async with node("pass", fill_grace_s=60.0) as n:
             await n.send(fill(1, FAMILY))
-            await n.until(lambda: "ready" in log(n), "it did not begin")
+            await n.until(lambda: "ready" in log(n), "the backfill job did not start")
             daemon = int(log(n).split("daemon")[1].split()[0])
             await n.send(Stop(hard=False))
             await asyncio.wait_for(n.running, 20)
@@ -165,7 +165,7 @@ def test_it_ends_with_its_agent(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_a_guardian_ends_what_a_killed_agent_has_left(tmp_path: Path) -> None:
+def test_guardian_kills_only_the_backfill_processes(tmp_path: Path) -> None:
     mark = tmp_path / "pages" / "fill"
     left = subprocess.Popen(["sleep", "300"], env={"KEEPSTEP_PAGE": str(mark / "1-1")})
     other = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""A worker that lies is cut off and reported, so that the controller can fence it; an honest one is never doubted."""
+"""A worker that sends invalid data is disconnected and reported. Valid messages are forwarded."""
 
 from __future__ import annotations
 
@@ -32,35 +32,35 @@ PART = 'part="parameters", identity="p", tensors=1'
 DESCRIBED = 'worker=1, rank=1, step=2, shard="s", place="a whole copy"'
 
 LIES = {
-    'FailureReported(worker=0, generation=0, reason="of another")': "worker 1 speaks for worker 0",
+    'FailureReported(worker=0, generation=0, reason="of another")': "worker 1 sent a message as worker 0",
     'FailureReported(worker=1, generation=7, reason="")': "generation 7 was never announced, the newest is 0",
     'FailureReported(worker=1, generation=0, reason="", step=-1)': "step cannot be -1",
     'FingerprintTaken(worker=1, rank=2, step=1, shard="", digest="")': "there is no rank 2 in a world of 2",
-    'FingerprintTaken(worker=1, rank=0, step=1, shard="", digest="")': "plays rank 1 and speaks for rank 0",
-    'ReplayLogStored(worker=1, rank=0, data=b"")': "plays rank 1 and speaks for rank 0",
+    'FingerprintTaken(worker=1, rank=0, step=1, shard="", digest="")': "runs rank 1 but sent a message for rank 0",
+    'ReplayLogStored(worker=1, rank=0, data=b"")': "runs rank 1 but sent a message for rank 0",
     "StateReceived(worker=1, generation=0, transfer_s=0.1, bytes=-4, sources=())": "bytes cannot be -4",
     "Resumed(worker=1, generation=0, step=1 << 60)": "step cannot be 1152921504606846976",
     f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=1 << 60),))": "'parameters' cannot be 1152921504606846976",
     f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=9, largest={{'w': 10}}),))": "larger than all of it",
-    "WorkerExited(worker=1, status=0)": "WorkerExited is nothing that a worker may say",
+    "WorkerExited(worker=1, status=0)": "WorkerExited is not a valid message from a worker",
 }
 
 
 @pytest.mark.parametrize(("lie", "said"), LIES.items(), ids=[str(n) for n in range(len(LIES))])
-def test_a_lie_is_refused_and_said(node: Any, lie: str, said: str) -> None:
+def test_invalid_message_is_rejected_and_reported(node: Any, lie: str, said: str) -> None:
     async def story() -> None:
         async with node(LIE.format(lie=lie), world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
             assert suspected.reason.startswith("it breaks the protocol: ") and said in suspected.reason
-            await n.until(lambda: "closed None" in n.log(1), "the liar's connection to be cut")
+            await n.until(lambda: "closed None" in n.log(1), "the worker was not disconnected")
 
     asyncio.run(story())
 
 
-def test_a_spare_cannot_speak_for_a_rank_that_it_never_played(node: Any) -> None:
-    """Worker 0 tells the journal of its rank; the spare's would take its place, and go to whoever takes the rank."""
+def test_spare_cannot_send_the_replay_log_of_a_rank(node: Any) -> None:
+    """The spare's log would overwrite worker 0's and reach the rank's next replacement."""
     tell = 'ReplayLogStored(worker=worker_side.WORKER, rank=0, data=b"of worker %d" % worker_side.WORKER)'
 
     async def story() -> None:
@@ -68,9 +68,9 @@ def test_a_spare_cannot_speak_for_a_rank_that_it_never_played(node: Any) -> None
             await n.start(0, 1)
             await n.announce(0, 0, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
-            assert "worker 1 plays no rank and speaks for rank 0" in suspected.reason
+            assert "worker 1 runs no rank but sent a message for rank 0" in suspected.reason
             journals = n.agent._peers.journals
-            await n.until(lambda: journals.get(0) is not None, "the journal of worker 0")
+            await n.until(lambda: journals.get(0) is not None, "the replay log of worker 0")
             assert journals.get(0) == b"of worker 0"
 
     asyncio.run(story())
@@ -90,7 +90,7 @@ signal.pause()
 """
 
 
-def test_a_page_that_says_what_cannot_be_is_told_of_its_worker_and_of_nobody_else(node: Any) -> None:
+def test_invalid_counter_is_blamed_only_on_its_worker(node: Any) -> None:
     async def story() -> None:
         code = PAGE.format(word=shared_memory._WORD_PUBLISHED, value=(1 << 53) + 1)
         async with node(code, world_size=2) as n:
@@ -106,7 +106,7 @@ def test_a_page_that_says_what_cannot_be_is_told_of_its_worker_and_of_nobody_els
     asyncio.run(story())
 
 
-def test_the_death_of_a_worker_whose_page_is_rubbish_is_told(node: Any) -> None:
+def test_exit_is_reported_despite_corrupt_counters(node: Any) -> None:
     async def story() -> None:
         code = PAGE.format(
             word=f"{shared_memory._WORD_STEP}] = page._words[{shared_memory._WORD_PHASE}", value=1 << 60
@@ -114,7 +114,7 @@ def test_the_death_of_a_worker_whose_page_is_rubbish_is_told(node: Any) -> None:
         async with node(code, world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
-            await n.until(lambda: "written" in n.log(1), "the page to be rubbish")
+            await n.until(lambda: "written" in n.log(1), "the counters were not corrupted")
             os.kill(n.pid(1), signal.SIGKILL)
             exited = await n.event(WorkerExited, worker=1)
             assert (exited.status, exited.step, exited.phase) == (-signal.SIGKILL, 0, "unknown")
@@ -122,7 +122,7 @@ def test_the_death_of_a_worker_whose_page_is_rubbish_is_told(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_the_truth_is_passed_on(node: Any) -> None:
+def test_valid_message_is_forwarded(node: Any) -> None:
     async def story() -> None:
         truth = 'FailureReported(worker=worker_side.WORKER, generation=0, reason="a peer is gone", step=3)'
         async with node(LIE.format(lie=truth), world_size=2) as n:

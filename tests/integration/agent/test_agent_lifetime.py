@@ -1,4 +1,4 @@
-"""How an agent begins and ends: without its controller, refused, killed; and that nothing stays behind."""
+"""Agent startup and shutdown: controller loss, rejection, SIGKILL and cleanup."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ PARK = "import worker_side; c = worker_side.park()\nwhile c.receive(): pass"
 
 
 def gone(pid: int) -> bool:
-    """Whether a process has ended (a zombie that nobody reaps counts)."""
+    """Return whether a process has exited. Zombies count as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
     except OSError:
         return True
 
 
-def test_an_embedded_agent_ends_everything_when_its_controller_stays_away(node: Any) -> None:
+def test_embedded_agent_stops_its_workers_when_the_controller_is_lost(node: Any) -> None:
     async def story() -> None:
         async with node(PARK, config={"embedded": True, "controller_timeout_s": 0.5}) as n:
             await n.start(0, 1)
             pids = [n.pid(0), n.pid(1)]
             await n.vanish()
-            with pytest.raises(ProtectionError, match=r"the controller was gone for 0.5 s"):
+            with pytest.raises(ProtectionError, match=r"the controller was unreachable for 0.5 s"):
                 await asyncio.wait_for(n.running, 20)
             assert all(gone(pid) for pid in pids) and not n.page_dir.exists()
 
     asyncio.run(story())
 
 
-def test_evidence_waits_for_a_controller_that_comes_back(node: Any) -> None:
+def test_events_are_queued_until_the_controller_returns(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.core.actions import StartWorker
@@ -65,25 +65,25 @@ while c.receive():
             exited = await n.event(WorkerExited, worker=0)
             assert time.monotonic() - exited.first_evidence_s > 0
             assert n.hellos[0].workers == () and n.hellos[1].workers == (0, 1, 2), (
-                "its end was still to be told"
+                "worker 0 is listed because its exit event is still queued"
             )
             await n.announce(0, 1, 2)
             await n.event(FailureReported, worker=1)
-            assert not gone(pids[1]), "training goes on without a controller"
+            assert not gone(pids[1]), "workers must survive a controller outage"
 
     asyncio.run(story())
 
 
-def test_a_wrong_token_is_one_clear_line(node: Any) -> None:
+def test_wrong_token_raises_a_clear_error(node: Any) -> None:
     async def story() -> None:
         async with node(PARK, config={"token": "another"}) as n:
-            with pytest.raises(ProtectionError, match=r"refused this agent: the token does not match"):
+            with pytest.raises(ProtectionError, match=r"rejected this agent: the token does not match"):
                 await asyncio.wait_for(n.running, 20)
 
     asyncio.run(story())
 
 
-def test_flags_that_cannot_be_read_are_refused(node: Any) -> None:
+def test_invalid_tee_value_is_rejected(node: Any) -> None:
     async def story() -> None:
         async with node(PARK, tee="7") as n:
             with pytest.raises(UsageError, match=r"--tee '7' must be 0, 1, 2, 3, or a list"):
@@ -104,7 +104,7 @@ asyncio.run(Agent(config).run())
 
 
 async def launched(n: Any, tmp_path: Path, how: str) -> tuple[subprocess.Popen[bytes], list[int]]:
-    """An agent in a process of its own with one worker, and what that one started."""
+    """Start a separate agent process with one worker. Return it and the PIDs of the worker and its children."""
     command = [sys.executable, "-c", LAUNCHER, n.url, n.token, str(tmp_path / "other"), how]
     process = subprocess.Popen(command)
     await n.until(lambda: "node-b" in n._connections, "the launcher does not connect")
@@ -120,7 +120,7 @@ print(os.getpid(), subprocess.Popen(["sleep", "300"]).pid,
       subprocess.Popen(["sleep", "300"], start_new_session=True).pid)
 {PARK}"""
 
-# A worker that does not end when its agent does: the trainer waits out its orphan timeout.
+# A worker that outlives its agent, as the trainer does until its orphan timeout.
 PATIENT_FAMILY = FAMILY.replace(
     "while c.receive(): pass",
     "import time\ntry:\n    while c.receive(): pass\nexcept OSError: pass\ntime.sleep(300)",
@@ -131,7 +131,7 @@ def socket_dirs_of(pid: int) -> list[Path]:
     return [p.parent for p in Path("/tmp").glob("keepstep-*/owner") if p.read_text().startswith(f"{pid} ")]
 
 
-def test_a_launcher_killed_by_sigkill_takes_everything_with_it(node: Any, tmp_path: Path) -> None:
+def test_killing_an_embedded_agent_removes_its_workers_and_files(node: Any, tmp_path: Path) -> None:
     async def story() -> None:
         async with node(FAMILY) as n:
             process, pids = await launched(n, tmp_path, "embedded")
@@ -146,9 +146,7 @@ def test_a_launcher_killed_by_sigkill_takes_everything_with_it(node: Any, tmp_pa
     asyncio.run(story())
 
 
-def test_workers_of_a_killed_stand_alone_agent_live_on_and_its_leftovers_go_after_them(
-    node: Any, tmp_path: Path
-) -> None:
+def test_killed_standalone_agents_files_are_kept_while_its_workers_run(node: Any, tmp_path: Path) -> None:
     async def story() -> None:
         async with node(PATIENT_FAMILY) as n:
             process, pids = await launched(n, tmp_path, "alone")
@@ -156,8 +154,8 @@ def test_workers_of_a_killed_stand_alone_agent_live_on_and_its_leftovers_go_afte
             process.kill()
             process.wait()
             cleanup.remove_stale()
-            assert page_dir.exists() and not gone(pids[0]), "a restarted agent shall adopt it"
-            (socket_dir,) = socket_dirs_of(process.pid)  # the workers know no other
+            assert page_dir.exists() and not gone(pids[0]), "the worker must stay available for adoption"
+            (socket_dir,) = socket_dirs_of(process.pid)  # kept, since the workers know only this path
             for pid in pids:
                 os.kill(pid, signal.SIGKILL)
             await n.until(lambda: all(gone(pid) for pid in pids), "workers")
@@ -167,7 +165,7 @@ def test_workers_of_a_killed_stand_alone_agent_live_on_and_its_leftovers_go_afte
     asyncio.run(story())
 
 
-def test_folders_of_a_living_agent_are_nobodys_leftovers(node: Any) -> None:
+def test_directories_of_a_running_agent_are_not_stale(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.start(0)

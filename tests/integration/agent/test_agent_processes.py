@@ -1,4 +1,4 @@
-"""Workers as real processes: started, watched, killed with all that they started."""
+"""Starting, monitoring and killing real worker processes and their children."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PARK = "import worker_side; c = worker_side.park()\nwhile c.receive(): pass"
 
 
 def state(pid: int) -> str:
-    """The letter of /proc/PID/stat; "" when there is no such process."""
+    """Return the state letter from /proc/PID/stat, or "" if there is no such process."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -29,11 +29,11 @@ def state(pid: int) -> str:
 
 
 def gone(pid: int) -> bool:
-    """Whether a process has ended (a zombie that nobody reaps counts)."""
+    """Return whether a process has exited. Zombies count as exited."""
     return state(pid) in ("", "Z", "X")
 
 
-def test_a_worker_finds_its_environment_and_parks(node: Any) -> None:
+def test_worker_gets_its_environment_and_reports_idle(node: Any) -> None:
     code = "import os, worker_side; print({k.decode(): v.decode() for k, v in os.environb.items()}); " + PARK
 
     async def story() -> None:
@@ -50,7 +50,7 @@ def test_a_worker_finds_its_environment_and_parks(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_a_kill_is_reported_at_once_with_what_the_pages_say(node: Any) -> None:
+def test_kill_is_reported_immediately_with_the_step_counters(node: Any) -> None:
     code = f"""
 import worker_side
 p = worker_side.page(); p.step = 7 + worker_side.WORKER; p.published = 6 + worker_side.WORKER
@@ -72,7 +72,7 @@ p = worker_side.page(); p.step = 7 + worker_side.WORKER; p.published = 6 + worke
 
 
 @pytest.mark.parametrize(("ending", "status"), [("raise SystemExit(3)", 3), ("pass", 0), ("1/0", 1)])
-def test_an_exit_status_is_reported_as_it_is(node: Any, ending: str, status: int) -> None:
+def test_exit_status_is_reported_unchanged(node: Any, ending: str, status: int) -> None:
     async def story() -> None:
         async with node(ending) as n:
             await n.start(0, parked=False)
@@ -81,7 +81,7 @@ def test_an_exit_status_is_reported_as_it_is(node: Any, ending: str, status: int
     asyncio.run(story())
 
 
-def test_what_a_dead_worker_started_dies_too_and_a_stopped_child_as_well(node: Any) -> None:
+def test_children_of_a_dead_worker_are_killed_even_if_stopped(node: Any) -> None:
     code = f"""
 import os, subprocess, worker_side
 children = [subprocess.Popen(["sleep", "300"]) for _ in range(2)]
@@ -96,12 +96,12 @@ print(*[child.pid for child in children])
             assert not any(gone(pid) for pid in children)
             os.kill(n.pid(0), signal.SIGKILL)
             await n.event(WorkerExited, worker=0)
-            await n.until(lambda: all(gone(pid) for pid in children), "children live on")
+            await n.until(lambda: all(gone(pid) for pid in children), "the children are still running")
 
     asyncio.run(story())
 
 
-def test_a_command_that_cannot_run_is_one_clear_line(node: Any) -> None:
+def test_missing_command_is_reported_clearly(node: Any) -> None:
     async def story() -> None:
         async with node("", script="/no/such/program", args=()) as n:
             await n.start(0, parked=False)
@@ -112,7 +112,7 @@ def test_a_command_that_cannot_run_is_one_clear_line(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_a_kill_with_grace_lets_the_worker_tidy_up_and_then_ends_it(node: Any) -> None:
+def test_kill_sends_sigterm_and_then_sigkill_after_the_grace_period(node: Any) -> None:
     polite = "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: (print('bye'), sys.exit(5)))\n"
     deaf = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
     code = f"import worker_side\nif worker_side.WORKER == 0:\n {polite}else:\n {deaf}{PARK}"
@@ -128,7 +128,7 @@ def test_a_kill_with_grace_lets_the_worker_tidy_up_and_then_ends_it(node: Any) -
     asyncio.run(story())
 
 
-def test_a_stopped_worker_can_be_killed_without_waiting_for_its_grace(node: Any) -> None:
+def test_stopped_worker_is_killed_without_a_grace_period(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.start(0)
@@ -140,7 +140,7 @@ def test_a_stopped_worker_can_be_killed_without_waiting_for_its_grace(node: Any)
     asyncio.run(story())
 
 
-def test_stop_ends_workers_and_leaves_nothing(node: Any) -> None:
+def test_stop_removes_all_processes_and_files(node: Any) -> None:
     code = f"""
 import os, subprocess, worker_side
 print(subprocess.Popen(["sleep", "300"], start_new_session=True).pid)
@@ -164,7 +164,7 @@ print(subprocess.Popen(["sleep", "300"], start_new_session=True).pid)
     asyncio.run(story())
 
 
-def test_a_hard_stop_does_not_wait_for_the_grace(node: Any) -> None:
+def test_hard_stop_skips_the_grace_period(node: Any) -> None:
     code = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n{PARK}"
 
     async def story() -> None:
@@ -179,7 +179,7 @@ def test_a_hard_stop_does_not_wait_for_the_grace(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_complaints_carry_the_newest_published_step_of_the_node(node: Any) -> None:
+def test_failure_report_carries_the_nodes_latest_published_step(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.core.events import FailureReported
@@ -199,7 +199,7 @@ while c.receive(): pass"""
     asyncio.run(story())
 
 
-def test_a_worker_of_another_node_is_not_started_here(node: Any) -> None:
+def test_start_action_for_another_node_is_ignored(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.send(StartWorker(worker=9, node="node-b", slot=0, reason="test"))

@@ -1,4 +1,4 @@
-"""What workers are told and asked over the real socket: announcements, fences, the store, records."""
+"""The worker protocol over a real socket: announcements, fencing, the store and state records."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 
 pytestmark = pytest.mark.integration
 
-# Prints the name (and the generation) of all that it hears.
+# Prints the type and generation of every message that it receives.
 LISTEN = """
 import worker_side
 c = worker_side.park()
@@ -32,7 +32,7 @@ async def heard(n: Any, worker: int, *expected: str) -> None:
     await n.until(lambda: n.log(worker).split("\n")[:-1] == [*expected], f"worker {worker}: {expected}")
 
 
-def test_an_announcement_reaches_everybody_and_the_fenced_are_told_so(node: Any) -> None:
+def test_workers_receive_announcements_and_removed_members_are_fenced(node: Any) -> None:
     async def story() -> None:
         async with node(LISTEN) as n:
             await n.start(0, 1, 2)
@@ -48,8 +48,8 @@ def test_an_announcement_reaches_everybody_and_the_fenced_are_told_so(node: Any)
     asyncio.run(story())
 
 
-def test_why_a_worker_ends_is_told_before_its_end(node: Any) -> None:
-    """Whoever ends in a hurry waits for one word; without that its end was often seen first."""
+def test_exit_reason_is_reported_before_the_exit(node: Any) -> None:
+    """The worker waits for an acknowledgement. Without it, the exit was often reported first."""
     code = """
 import os, worker_side
 from keepstep.core.events import ScriptFailed
@@ -72,7 +72,7 @@ os._exit(79)
     asyncio.run(story())
 
 
-def test_a_repeated_announcement_is_repeated_and_an_older_one_is_not(node: Any) -> None:
+def test_repeated_announcement_is_forwarded_but_an_older_one_is_not(node: Any) -> None:
     async def story() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
@@ -84,7 +84,7 @@ def test_a_repeated_announcement_is_repeated_and_an_older_one_is_not(node: Any) 
     asyncio.run(story())
 
 
-def test_an_announcement_waits_for_a_member_that_is_not_there_yet(node: Any) -> None:
+def test_late_worker_receives_the_announcement_on_connect(node: Any) -> None:
     code = f"import time; time.sleep(0.5){LISTEN}"
 
     async def story() -> None:
@@ -97,7 +97,7 @@ def test_an_announcement_waits_for_a_member_that_is_not_there_yet(node: Any) -> 
     asyncio.run(story())
 
 
-def test_a_fenced_worker_that_comes_late_is_turned_away(node: Any) -> None:
+def test_fenced_worker_that_connects_late_is_rejected(node: Any) -> None:
     code = (
         """
 import time, worker_side
@@ -120,7 +120,7 @@ if worker_side.WORKER == 1:
     asyncio.run(story())
 
 
-def test_the_store_serves_workers_as_torch_expects(node: Any) -> None:
+def test_store_follows_torch_semantics(node: Any) -> None:
     code = """
 import threading, time, worker_side
 c = worker_side.park()
@@ -163,7 +163,7 @@ while c.receive(): pass
     asyncio.run(story())
 
 
-def test_the_record_of_a_killed_rank_is_found_by_its_lineage_in_its_page(node: Any) -> None:
+def test_killed_ranks_record_is_found_by_lineage_in_shared_memory(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.wire.messages import Fetch, Fetched, ReplayLogStored
@@ -194,12 +194,12 @@ for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("
             await n.announce(1, 2, 1)
             await n.until(lambda: n.log(2).count("\n") == 6, "fetch")
             assert n.log(2).splitlines() == [
-                "7 b'start of 4' | start of step 4, kept by worker 0",
-                "7 b'gate of 5' | gate of step 5, kept by worker 0",
-                f"7 None | no record of rank 0 fits the lineage {'c' * 32}: kept are steps [4, 5]",
-                "7 None | no record of rank 1 fits the lineage of the start: none is kept on this node",
+                "7 b'start of 4' | start of step 4, saved by worker 0",
+                "7 b'gate of 5' | gate of step 5, saved by worker 0",
+                f"7 None | no state record of rank 0 matches lineage {'c' * 32}: stored steps are [4, 5]",
+                "7 None | no state record of rank 1 matches lineage (initial): none is stored on this node",
                 "7 b'heard' | ",
-                "7 None | no journal of rank 1 is kept on this node",
+                "7 None | no replay log of rank 1 is stored on this node",
             ]
 
     asyncio.run(story())
@@ -209,11 +209,11 @@ for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("
     ("changed", "reason"),
     [
         ("token='wrong'", "the token does not match this job's"),
-        ("version=99", f"the worker speaks protocol 99, this agent {PROTOCOL_VERSION}"),
-        ("worker=7", "this node has no living worker 7"),
+        ("version=99", f"the worker uses protocol 99, but this agent uses {PROTOCOL_VERSION}"),
+        ("worker=7", "this node has no live worker 7"),
     ],
 )
-def test_a_hello_that_is_not_right_is_refused_with_the_reason(node: Any, changed: str, reason: str) -> None:
+def test_invalid_hello_is_rejected_with_a_reason(node: Any, changed: str, reason: str) -> None:
     code = f"""
 import worker_side
 c = worker_side.Connection({changed})
@@ -229,7 +229,7 @@ worker_side.park().receive()"""
     asyncio.run(story())
 
 
-def test_a_process_outside_the_worker_may_not_speak_for_it_in_spite_of_the_token(node: Any) -> None:
+def test_process_outside_the_workers_group_is_rejected_despite_the_token(node: Any) -> None:
     async def story() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
@@ -257,13 +257,11 @@ def test_a_process_outside_the_worker_may_not_speak_for_it_in_spite_of_the_token
     [
         "c.sock.sendall(b'\\xff\\xff\\xff\\xff')",  # a frame of 4 GiB
         "c.sock.sendall(b'\\x00\\x00\\x00\\x05' + b'{nope')",
-        "c.send(WorkerIdle(worker=1, readiness='warm'))",  # speaks for another
+        "c.send(WorkerIdle(worker=1, readiness='warm'))",  # impersonates another worker
         "c.send(worker_side.Hello(version=1, token='', worker=0, pid=1, role='store'))",
     ],
 )
-def test_a_worker_that_breaks_the_protocol_loses_its_connection_and_nothing_else(
-    node: Any, junk: str
-) -> None:
+def test_protocol_violation_closes_only_that_connection(node: Any, junk: str) -> None:
     code = f"""
 import worker_side
 from keepstep.core.events import WorkerIdle
@@ -276,14 +274,14 @@ worker_side.park().receive()"""
     async def story() -> None:
         async with node(code) as n:
             await n.start(0, 1)
-            await n.until(lambda: n.log(0) == "None\n", "the connection lives on")
+            await n.until(lambda: n.log(0) == "None\n", "the connection is still open")
             parked = [e.worker for e in n.events if isinstance(e, WorkerIdle)]
             assert parked.count(1) == 1
 
     asyncio.run(story())
 
 
-def test_pages_lie_in_shared_memory_and_no_other_user_can_read_them(node: Any) -> None:
+def test_segments_are_private_to_the_user(node: Any) -> None:
     async def story() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
@@ -304,7 +302,7 @@ while (m := c.receive()):
 """
 
 
-def test_the_page_of_a_dead_worker_is_kept_until_its_successor_has_records_of_its_own(node: Any) -> None:
+def test_dead_workers_segment_is_kept_until_it_is_superseded(node: Any) -> None:
     async def story() -> None:
         async with node(ADVANCE) as n:
             await n.start(0, 1, 2)
@@ -318,13 +316,13 @@ def test_the_page_of_a_dead_worker_is_kept_until_its_successor_has_records_of_it
                 await n.until(lambda g=generation: f"in {g}" in n.log(2), "generation")
             assert all(path.exists() for path in kept)
             await n.announce(3, 0, 2)
-            await n.until(lambda: not kept[0].exists(), "the page stays")
+            await n.until(lambda: not kept[0].exists(), "the segment was not removed")
             assert kept[1].exists()
 
     asyncio.run(story())
 
 
-def test_a_fresh_world_does_not_count_what_the_one_before_had_published(node: Any) -> None:
+def test_full_restart_resets_the_published_step(node: Any) -> None:
     code = ADVANCE.replace("10 * p.generation + 8", "58 if p.generation == 5 else 1")
 
     async def story() -> None:

@@ -1,4 +1,4 @@
-"""An agent dies and another takes over: workers are watched again, the dead are read, nobody is orphaned."""
+"""Agent and controller restarts: adopting live workers, reading dead ones and resending events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.integration.agent.test_agent_lifetime import LAUNCHER, PARK, gone
 
 pytestmark = pytest.mark.integration
 
-# Trains on without its agent and says Hello again, as the trainer does. Worker 9 ends by itself meanwhile.
+# Keeps running without its agent and reconnects, like the trainer. Worker 9 exits while the agent is down.
 RETURNING = """
 import os, time, worker_side
 from keepstep.wire.messages import Fetch, ReplayLogStored, Welcome
@@ -63,7 +63,7 @@ while True:
 
 
 class Second:
-    """Agents of node-b, each in a process of its own, one after the other."""
+    """Runs successive agents for node-b, each in its own process."""
 
     def __init__(self, n: Any, folder: Path) -> None:
         self.n = n
@@ -79,7 +79,7 @@ class Second:
         return self.agents[-1]
 
     async def connected(self) -> Any:
-        """The hello of an agent that has just been started."""
+        """Start an agent and return its hello."""
         before = self.n._connections.get("node-b")
         self.start()
         await self.n.until(
@@ -92,7 +92,7 @@ class Second:
         self.agents[-1].wait()
 
     def pids(self) -> dict[int, int]:
-        """The workers' processes, by what they were started with."""
+        """Return the workers' PIDs, found through their environment."""
         from keepstep.agent.workers import procfs
 
         return {
@@ -113,7 +113,7 @@ async def second(n: Any, folder: Path) -> AsyncIterator[Second]:
         cleanup.remove_stale()
 
 
-def test_a_new_agent_adopts_the_living_and_reads_the_dead(node: Any, tmp_path: Path) -> None:
+def test_restarted_agent_adopts_live_workers_and_reads_dead_ones(node: Any, tmp_path: Path) -> None:
     async def story() -> None:
         async with node(RETURNING, world_size=8) as n, second(n, tmp_path) as b:
             await b.connected()
@@ -122,24 +122,26 @@ def test_a_new_agent_adopts_the_living_and_reads_the_dead(node: Any, tmp_path: P
                 await n.event(WorkerIdle, worker=number)
             pids = b.pids()
             assert set(pids) == {8, 9, 10, 11}
-            await n.announce(0, 7, 8, 9, 10, fresh=True)  # rank 3 is played by worker 10
-            await n.until(lambda: '"players": [[0' in (b.page_dir / "state.json").read_text(), "not kept")
+            await n.announce(0, 7, 8, 9, 10, fresh=True)  # worker 10 runs rank 3
+            await n.until(
+                lambda: '"players": [[0' in (b.page_dir / "state not saved").read_text(), "not kept"
+            )
 
             b.kill()
             os.kill(pids[10], signal.SIGKILL)
-            await n.until(lambda: gone(pids[9]) and gone(pids[10]), "they live")
+            await n.until(lambda: gone(pids[9]) and gone(pids[10]), "the workers are still running")
             assert b.page_dir not in cleanup.remove_stale()
             n.events.clear()
             hello = await b.connected()
             assert hello.workers == (8, 11) and hello.pids == {8: pids[8], 11: pids[11]}
-            assert hello.exited == {9: 5}, "its page says how it ended; of a signal nobody knows"
+            assert hello.exited == {9: 5}, "only a normal exit leaves its status in shared memory"
             for number in (8, 11):
                 await n.event(WorkerIdle, worker=number, readiness="hot")
-            # Rank 3's record lies in the page of a worker that this agent never started.
+            # Rank 3's record is in the segment of a worker that the previous agent started.
             log = b.run_dir / "logs" / "worker-8.stdout"
             wanted = "b'what only this rank knows'\nb'said in setup'\n"
-            await n.until(lambda: log.read_text() == wanted, "record and journal")
-            assert not gone(pids[8]) and not gone(pids[11]), "nobody noticed"
+            await n.until(lambda: log.read_text() == wanted, "record and replay log")
+            assert not gone(pids[8]) and not gone(pids[11]), "the workers must survive the restart"
 
             await n.send(KillWorker(worker=11, reason="test"))
             exited = await n.event(WorkerExited, worker=11)
@@ -151,7 +153,7 @@ def test_a_new_agent_adopts_the_living_and_reads_the_dead(node: Any, tmp_path: P
     asyncio.run(story())
 
 
-def test_two_agents_never_look_after_the_same_workers(node: Any, tmp_path: Path) -> None:
+def test_second_agent_for_the_same_node_is_rejected(node: Any, tmp_path: Path) -> None:
     async def story() -> None:
         async with node(PARK) as n, second(n, tmp_path) as b:
             await b.connected()
@@ -160,14 +162,14 @@ def test_two_agents_never_look_after_the_same_workers(node: Any, tmp_path: Path)
             config = AgentConfig(
                 controller_url=n.url, token=n.token, node="node-b", slots=4, run_dir=b.run_dir
             )
-            with pytest.raises(UsageError, match=rf"is running already \(process {b.agents[0].pid}\)"):
+            with pytest.raises(UsageError, match=rf"is already running \(process {b.agents[0].pid}\)"):
                 await asyncio.wait_for(Agent(config).run(), 20)
             assert not gone(b.pids()[8]) and b.page_dir.exists()
 
     asyncio.run(story())
 
 
-def test_an_agent_that_leaves_its_workers_to_the_next_one_ends_nobody(node: Any) -> None:
+def test_detached_agents_workers_are_adopted(node: Any) -> None:
     async def story() -> None:
         async with node(RETURNING, world_size=8) as n:
             await n.start(8)
@@ -191,7 +193,7 @@ def test_an_agent_that_leaves_its_workers_to_the_next_one_ends_nobody(node: Any)
     asyncio.run(story())
 
 
-def test_workers_of_another_version_are_left_running(node: Any) -> None:
+def test_workers_of_another_protocol_version_are_left_running(node: Any) -> None:
     async def story() -> None:
         async with node(RETURNING, world_size=8) as n:
             await n.start(8)
@@ -204,26 +206,26 @@ def test_workers_of_another_version_are_left_running(node: Any) -> None:
                     await asyncio.wait_for(Agent(n.agent._config).run(), 20)
                 assert not gone(pid)
 
-            # The workers are older: this agent's socket would turn them away, and they would end.
+            # The workers are older. This agent would reject them, and they would exit.
             remembered = state.read_text()
             state.write_text(remembered.replace(f'"protocol": {PROTOCOL_VERSION}', '"protocol": 1'))
-            await refused(UsageError, "speak protocol 1, this agent .* they are left running")
+            await refused(UsageError, "use protocol 1, but this agent uses .* they are left running")
             state.write_text(remembered)
-            # The controller is another one.
+            # The controller has a different version.
             n.refusal = (4400, "agent speaks protocol 1, this controller 2: install the same Keepstep")
             await refused(ProtectionError, "this controller 2: .*; workers 8 are left running")
 
             n.refusal = None
             n.agent = Agent(n.agent._config)
             n.running = asyncio.create_task(n.agent.run())
-            await n.until(lambda: len(n.hellos) == 2, "it is not taken")
+            await n.until(lambda: len(n.hellos) == 2, "the agent was not accepted")
             assert n.hellos[-1].workers == (8,) and not gone(pid)
         assert gone(pid)
 
     asyncio.run(story())
 
 
-def test_a_node_that_stays_cut_off_ends_its_workers(node: Any) -> None:
+def test_isolated_node_stops_its_workers(node: Any) -> None:
     stuck = PARK.replace("while c.receive(): pass", "import time; time.sleep(600)")
 
     async def story() -> None:
@@ -232,44 +234,44 @@ def test_a_node_that_stays_cut_off_ends_its_workers(node: Any) -> None:
             pids = [n.pid(0), n.pid(1)]
             os.kill(pids[1], signal.SIGSTOP)
             await n.vanish()
-            with pytest.raises(ProtectionError, match=r"the controller was gone for 0.5 s"):
+            with pytest.raises(ProtectionError, match=r"the controller was unreachable for 0.5 s"):
                 await asyncio.wait_for(n.running, 20)
             assert all(gone(pid) for pid in pids) and not n.page_dir.exists()
 
     asyncio.run(story())
 
 
-def test_another_controller_in_the_place_of_the_dead_one_ends_nobody(node: Any) -> None:
+def test_unrelated_controller_at_the_same_address_does_not_stop_workers(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.start(0)
             port = await n.vanish()
-            own, n.token = n.token, "a stranger's"
+            own, n.token = n.token, "another job's token"
             await n.listen(port)
             await asyncio.sleep(0.5)
-            assert not n.running.done() and not gone(n.pid(0)), "refused by a stranger"
+            assert not n.running.done() and not gone(n.pid(0)), "the agent must ignore this rejection"
             n.token = own
-            await n.until(lambda: len(n.hellos) == 2, "it does not try again")
+            await n.until(lambda: len(n.hellos) == 2, "the agent did not retry")
 
     asyncio.run(story())
 
 
-def test_a_controller_that_has_failed_and_still_listens_ends_nobody(node: Any) -> None:
+def test_temporary_rejection_does_not_stop_workers(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.start(0)
             port = await n.vanish()
             n.refusal = LATER
             await n.listen(port)
-            await n.until(lambda: n.refused >= 2, "it does not try again")
+            await n.until(lambda: n.refused >= 2, "the agent did not retry")
             assert not n.running.done() and not gone(n.pid(0))
             n.refusal = None
-            await n.until(lambda: len(n.hellos) == 2, "it does not come back")
+            await n.until(lambda: len(n.hellos) == 2, "the agent did not reconnect")
 
     asyncio.run(story())
 
 
-def test_what_workers_said_last_is_said_again_to_a_controller_that_comes_back(node: Any) -> None:
+def test_latest_worker_events_are_resent_after_a_reconnect(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.core.events import Resumed
@@ -288,12 +290,12 @@ while (m := c.receive()):
             await n.listen(port)
             await n.event(WorkerIdle, worker=0, readiness="hot")
             await n.event(Resumed, worker=0, generation=2)
-            assert not any(getattr(event, "generation", 2) == 1 for event in n.events), "old news"
+            assert not any(getattr(event, "generation", 2) == 1 for event in n.events), "stale event resent"
 
     asyncio.run(story())
 
 
-def test_an_agent_says_that_it_is_there_as_often_as_it_was_told(node: Any) -> None:
+def test_agent_sends_heartbeats_at_the_configured_interval(node: Any) -> None:
     async def story() -> None:
         async with node(PARK) as n:
             await n.until(lambda: len(n.heartbeats_s) >= 5, "no heartbeats")

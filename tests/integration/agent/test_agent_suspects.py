@@ -1,4 +1,4 @@
-"""Living workers that stopped or hang: noticed, evidence taken, reported; slow ones are left alone."""
+"""Detection and diagnostics of stopped or hung workers. Slow workers are not reported."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def work():
 """
 
 
-def test_a_stopped_worker_is_reported_soon_and_killed_with_its_evidence_kept(node: Any) -> None:
+def test_stopped_worker_is_reported_quickly_with_diagnostics(node: Any) -> None:
     code = STACKS + TRAIN + "p.write_record('start', 9, '', b'record')\nprint('last line')\nwork()"
 
     async def story() -> None:
@@ -56,7 +56,9 @@ def test_a_stopped_worker_is_reported_soon_and_killed_with_its_evidence_kept(nod
             await n.send(KillWorker(worker=0, reason="suspected", grace_s=0.0))
             exited = await n.event(WorkerExited, worker=0)
             assert exited.status == -signal.SIGKILL
-            assert abs(exited.first_evidence_s - suspected.first_evidence_s) < 0.1, "the same moment"
+            assert abs(exited.first_evidence_s - suspected.first_evidence_s) < 0.1, (
+                "both events must carry the detection time"
+            )
             folder = n.run_dir / suspected.evidence["folder"]
             assert folder == n.run_dir / "evidence" / "worker-0-1"
             summary = json.loads((folder / "summary.json").read_text())
@@ -69,7 +71,7 @@ def test_a_stopped_worker_is_reported_soon_and_killed_with_its_evidence_kept(nod
     asyncio.run(story())
 
 
-def test_a_hung_worker_is_reported_with_the_stacks_of_all_its_threads(node: Any) -> None:
+def test_hung_worker_is_reported_with_all_thread_stacks(node: Any) -> None:
     code = (
         STACKS
         + """
@@ -98,7 +100,7 @@ forgotten_lock()
     asyncio.run(story())
 
 
-def test_a_suspect_lives_until_its_devices_are_read_and_recovery_hears_of_it_before(
+def test_gpu_readings_delay_the_kill_but_not_the_report(
     node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tool = tmp_path / "nvidia-smi"
@@ -118,13 +120,13 @@ def test_a_suspect_lives_until_its_devices_are_read_and_recovery_hears_of_it_bef
             assert not devices.exists()
             await n.send(KillWorker(worker=0, reason="suspected", grace_s=0.0))
             assert (await n.event(WorkerExited, worker=0)).status == -signal.SIGKILL
-            assert " T " in devices.read_text(), "it was there, and stopped"
+            assert " T " in devices.read_text(), "the worker must still exist, stopped, during the reading"
 
     asyncio.run(story())
 
 
-def test_a_worker_that_answers_is_never_signalled_for_its_stacks(node: Any) -> None:
-    """The signal's handler reads the stacks of threads that run on: a healthy survivor died of it."""
+def test_responsive_worker_is_not_signalled_for_stacks(node: Any) -> None:
+    """The signal handler reads the stacks of running threads, which can crash a healthy worker."""
     code = """
 import os, signal, worker_side
 from keepstep.wire.messages import DumpStacks
@@ -150,7 +152,7 @@ while True:
     asyncio.run(story())
 
 
-def test_a_process_without_a_handler_survives_the_question_for_its_stacks(node: Any) -> None:
+def test_worker_without_a_handler_survives_a_stack_request(node: Any) -> None:
     async def story() -> None:
         async with node("print('up')\nimport time\ntime.sleep(300)") as n:
             await n.start(0, parked=False)
@@ -164,7 +166,7 @@ def test_a_process_without_a_handler_survives_the_question_for_its_stacks(node: 
     asyncio.run(story())
 
 
-def test_progress_is_told_when_there_is_some_and_not_too_often(node: Any) -> None:
+def test_progress_reports_are_rate_limited_and_stop_without_progress(node: Any) -> None:
     async def story() -> None:
         async with node(TRAIN + "for _ in range(50):\n  time.sleep(0.02); p.step += 1\nc.receive()") as n:
             await n.start(0)
@@ -178,8 +180,8 @@ def test_progress_is_told_when_there_is_some_and_not_too_often(node: Any) -> Non
     asyncio.run(story())
 
 
-def test_who_is_killed_counts_as_dead_before_the_kernel_has_let_go_of_it(node: Any) -> None:
-    """The next generation is announced by then, and with it the dead is looked at for the last time."""
+def test_dying_worker_is_marked_dead_in_the_snapshot(node: Any) -> None:
+    """The next generation, which triggers the snapshot, is announced before the kernel reports the exit."""
 
     async def story() -> None:
         async with node(TRAIN + "work()") as n:
@@ -188,13 +190,13 @@ def test_who_is_killed_counts_as_dead_before_the_kernel_has_let_go_of_it(node: A
             await n.event(NodeProgressed, generation=3)
             workers = n.agent._workers
             workers.dying(1, workers.get(1).process.pid, signal.SIGKILL)
-            assert workers.get(1).alive, "its end cannot have been noticed yet"
+            assert workers.get(1).alive, "the exit cannot have been detected yet"
             assert [stand.alive for stand in n.agent._witness.freeze().stands] == [True, False]
 
     asyncio.run(story())
 
 
-def test_a_death_leaves_its_reason_and_its_last_lines(node: Any) -> None:
+def test_crash_diagnostics_include_the_exit_status_and_last_lines(node: Any) -> None:
     code = "import sys; print('epoch 3', flush=True); sys.stderr.write('CUDA error: no luck'); sys.exit(9)"
 
     async def story() -> None:
@@ -202,7 +204,7 @@ def test_a_death_leaves_its_reason_and_its_last_lines(node: Any) -> None:
             await n.start(0, parked=False)
             await n.event(WorkerExited, worker=0)
             folder = n.run_dir / "evidence" / "worker-0-1"
-            await n.until((folder / "summary.json").exists, "no evidence")
+            await n.until((folder / "summary.json").exists, "no diagnostics")
             assert json.loads((folder / "summary.json").read_text())["ended"] == "exit code 9"
             assert (folder / "stderr.tail").read_text() == "CUDA error: no luck"
             assert [line.text for line in n.lines] == ["[worker 0] CUDA error: no luck"]
@@ -210,7 +212,7 @@ def test_a_death_leaves_its_reason_and_its_last_lines(node: Any) -> None:
     asyncio.run(story())
 
 
-def test_console_lines_of_real_workers_carry_rank_and_generation(node: Any) -> None:
+def test_console_lines_carry_rank_and_generation(node: Any) -> None:
     code = """
 import sys, worker_side
 print("before the rank")
@@ -241,7 +243,7 @@ while (m := c.receive()):
     asyncio.run(story())
 
 
-def test_evidence_that_cannot_be_written_does_not_stop_the_agent(node: Any, tmp_path: Path) -> None:
+def test_diagnostics_write_failure_does_not_stop_the_agent(node: Any, tmp_path: Path) -> None:
     async def story() -> None:
         async with node("raise SystemExit(3)") as n:
             n.run_dir.mkdir(parents=True, exist_ok=True)
@@ -256,7 +258,7 @@ def test_evidence_that_cannot_be_written_does_not_stop_the_agent(node: Any, tmp_
     asyncio.run(story())
 
 
-def test_whoever_hangs_while_others_wait_is_suspected_and_whoever_computes_is_not(node: Any) -> None:
+def test_hung_worker_is_suspected_but_a_computing_one_is_not(node: Any) -> None:
     code = (
         TRAIN
         + """
@@ -279,15 +281,15 @@ while True:
             await n.announce(3, 0, 1, 2)
             suspected = await n.event(WorkerSuspected, timeout_s=40)
             assert suspected.worker == 0 and "no CPU, I/O or collective" in suspected.reason
-            assert suspected.evidence["stacks_from"] in ("py-spy", "nowhere: py-spy took too long")
+            assert suspected.evidence["stacks_from"] in ("py-spy", "nowhere: py-spy timed out")
             await asyncio.sleep(1)
             assert [e.worker for e in n.events if isinstance(e, WorkerSuspected)] == [0]
 
     asyncio.run(story())
 
 
-def test_who_waits_for_a_rank_behind_the_loop_is_not_taken_for_hung(node: Any) -> None:
-    """Rank 0 is busy there for longer than a rank may be silent in its step; then it hangs in one."""
+def test_rank_is_not_suspected_while_busy_after_the_loop(node: Any) -> None:
+    """Rank 0 exceeds the hang timeout after the loop, which is allowed, and then hangs in a step."""
     code = (
         TRAIN
         + """

@@ -1,4 +1,4 @@
-"""A forked worker is what an ordinary start would have made of it, in all that it and others can see."""
+"""A forked worker is indistinguishable from a normally started one."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if "wait" in sys.argv:
     signal.pause()
 sys.exit(3)
 """
-# What people leave to Python's own end.
+# Cleanup that scripts leave to interpreter shutdown.
 END = """
 import atexit, json, sys, threading, time, weakref
 
@@ -59,7 +59,7 @@ atexit.register(print, "at exit")
 threading.Thread(target=later).start()
 sys.exit("told at the end" if "text" in sys.argv else int(sys.argv[1]))
 """
-UNLIKE = ("LC_CTYPE", "TEST_NURSERY")  # a C locale is put right by each Python for itself
+UNLIKE = ("LC_CTYPE", "TEST_NURSERY")  # each interpreter coerces a C locale itself
 
 
 def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -81,7 +81,7 @@ async def serving() -> AsyncIterator[ForkServer]:
 
 
 class Started:
-    """One process of `python -u look.py ...`, by a fork or the ordinary way."""
+    """Runs `python -u look.py ...`, forked from `server` or started normally."""
 
     def __init__(
         self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = LOOK
@@ -106,7 +106,7 @@ class Started:
                 self.process = Process.fork(server, command, environment, **how)  # type: ignore[arg-type]
 
     async def seen(self) -> dict[str, object]:
-        """What it said of itself, and how it ended."""
+        """Wait for the exit and return the process's self-description and status."""
         await asyncio.wait_for(self.ended.wait(), 60)
         said = json.loads(self._out.read_text().splitlines()[0])
         for name in UNLIKE:
@@ -114,7 +114,7 @@ class Started:
         return {**said, "stderr": self._err.read_text(), "status": self.process.status}
 
     async def left(self) -> dict[str, object]:
-        """What it has written when it is gone, and how it ended."""
+        """Wait for the exit and return the process's output and status."""
         await asyncio.wait_for(self.ended.wait(), 60)
         out, err, log = (path.read_text() for path in (self._out, self._err, self._log))
         return {"out": out, "err": err, "log": log, "status": self.process.status}
@@ -123,7 +123,7 @@ class Started:
 @pytest.mark.parametrize("way", ["look.py", "-m look"])
 @pytest.mark.parametrize("word", ["quiet", "raise"])
 @in_a_loop
-async def test_a_forked_worker_is_like_one_that_was_started(tmp_path: Path, way: str, word: str) -> None:
+async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, way=way).seen()
     assert forked == await Started(tmp_path, word, server=None, way=way).seen()
@@ -132,7 +132,7 @@ async def test_a_forked_worker_is_like_one_that_was_started(tmp_path: Path, way:
 
 @pytest.mark.parametrize("word", ["0", "5", "-1", "text"])
 @in_a_loop
-async def test_a_forked_worker_ends_as_one_that_was_started(tmp_path: Path, word: str) -> None:
+async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, text=END).left()
     started = await Started(tmp_path, word, server=None, text=END).left()
@@ -147,7 +147,7 @@ async def test_a_forked_worker_ends_as_one_that_was_started(tmp_path: Path, word
 
 
 @in_a_loop
-async def test_others_see_its_command_and_its_environment_and_how_a_signal_ended_it(tmp_path: Path) -> None:
+async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
         seen = psutil.Process(started.process.pid)
@@ -168,7 +168,7 @@ async def test_workers_outlive_their_server(tmp_path: Path) -> None:
 
 
 @in_a_loop
-async def test_the_imports_begin_once_and_so_is_their_environment_made() -> None:
+async def test_preload_runs_once_and_defers_worker_starts() -> None:
     forks, made, loaded = Forks(), [], asyncio.Event()
 
     def environment() -> dict[str, str]:
@@ -187,7 +187,7 @@ async def test_the_imports_begin_once_and_so_is_their_environment_made() -> None
 
 
 @in_a_loop
-async def test_a_folder_or_module_that_is_not_there_is_said(tmp_path: Path) -> None:
+async def test_missing_directory_or_module_is_reported(tmp_path: Path) -> None:
     async with serving() as server:
         with pytest.raises(OSError, match="No such file"):
             server.fork(["python", "-u", "x.py"], {}, directory=str(tmp_path / "none"), stdout=1, stderr=2)

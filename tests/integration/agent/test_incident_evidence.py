@@ -1,4 +1,4 @@
-"""Evidence is listed under the right incident, however the agent's events interleave."""
+"""Diagnostics are listed under the right incident, however the agent's events interleave."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def evidence_folders(node: Any, incident: int, victim: int) -> dict[str, l
 
 
 @pytest.mark.parametrize(
-    "write_delay_s", [0, 60], ids=["second death before first inquiry", "inquiry before write"]
+    "write_delay_s", [0, 60], ids=["second death before first request", "request before write"]
 )
 def test_each_incident_lists_its_own_victim(
     node: Any, monkeypatch: pytest.MonkeyPatch, write_delay_s: float

@@ -1,4 +1,4 @@
-"""The worker's half of the wire, for the small scripts that the agent's tests start. No torch."""
+"""A minimal worker client, without torch, for the scripts that the agent tests run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WORKER = int(os.environ["KEEPSTEP_WORKER"])
 
 
 class Connection:
-    """A connection to the agent with its Hello said."""
+    """A connection to the agent that has sent its Hello."""
 
     def __init__(self, role: Any = "control", **changed: Any) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -34,7 +34,7 @@ class Connection:
         framing.send_frame(self.sock, codec.encode(message))
 
     def receive(self) -> Any:
-        """The next message; None when the agent closed."""
+        """Return the next message, or None if the agent closed the connection."""
         frame = framing.recv_frame(self.sock)
         return None if frame is None else codec.decode(frame)
 
@@ -49,7 +49,7 @@ class Connection:
 
 
 def park(readiness: str = "warm") -> Connection:
-    """Say Hello, be welcome, and wait as a spare."""
+    """Connect, wait for Welcome and report as idle."""
     connection = Connection()
     connection.expect(Welcome)
     connection.send(WorkerIdle(worker=WORKER, readiness=readiness))

@@ -1,4 +1,4 @@
-"""An agent's settings are checked when built; a worker's environment is whole and nobody else's."""
+"""Validation of agent settings, and the command line and environment of workers."""
 
 from __future__ import annotations
 
@@ -57,20 +57,20 @@ def spec(**changed: Any) -> JobSpec:
         ("orphan_timeout_s", -1.0, "orphan_timeout_s must not be negative"),
     ],
 )
-def test_settings_that_cannot_work_are_refused_with_one_line(name: str, value: Any, message: str) -> None:
+def test_invalid_settings_raise_a_one_line_error(name: str, value: Any, message: str) -> None:
     AgentConfig(**GOOD)
     with pytest.raises(UsageError, match=message) as caught:
         AgentConfig(**(GOOD | {name: value}))
     assert "\n" not in str(caught.value)
 
 
-def test_a_worker_is_started_as_its_launch_says() -> None:
+def test_command_line_follows_the_launch_mode() -> None:
     assert command_line(spec()) == [sys.executable, "-u", "train.py", "--lr", "1"]
     assert command_line(spec(launch="module")) == [sys.executable, "-u", "-m", "train.py", "--lr", "1"]
     assert command_line(spec(launch="program")) == ["train.py", "--lr", "1"]
 
 
-def test_no_rank_of_an_outer_launcher_reaches_a_worker() -> None:
+def test_outer_launcher_variables_are_not_inherited() -> None:
     outer = {"RANK": "5", "LOCAL_RANK": "9", "MASTER_PORT": "1", "TORCHELASTIC_RUN_ID": "x", "HOME": "/h"}
     env = worker_environment(spec(), PLACE, "secret", outer)
     assert "RANK" not in env and "MASTER_PORT" not in env and "TORCHELASTIC_RUN_ID" not in env
@@ -80,7 +80,7 @@ def test_no_rank_of_an_outer_launcher_reaches_a_worker() -> None:
     assert env["KEEPSTEP_TOKEN"] == "secret" and env["KEEPSTEP_WORKER"] == "7" and env["KEEPSTEP_JOB"] == "j"
 
 
-def test_the_users_own_variables_win_over_the_environment_but_not_over_the_place() -> None:
+def test_job_variables_override_the_environment_but_not_the_worker_identity() -> None:
     wanted = {"OMP_NUM_THREADS": "4", "KEEPSTEP_WORKER": "99", "KEEPSTEP_FAULTS": "[]"}
     env = worker_environment(spec(env=wanted), PLACE, "t", {"OMP_NUM_THREADS": "2"})
     assert env["OMP_NUM_THREADS"] == "4" and env["KEEPSTEP_WORKER"] == "7" and env["KEEPSTEP_FAULTS"] == "[]"
@@ -88,10 +88,10 @@ def test_the_users_own_variables_win_over_the_environment_but_not_over_the_place
     assert worker_environment(spec(), PLACE, "t", {})["OMP_NUM_THREADS"] == "1"
 
 
-def test_all_workers_of_a_job_hash_strings_alike(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_all_workers_get_the_same_hash_seed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     assert forkserver_environment(spec(), tmp_path)["PYTHONHASHSEED"] == "0", (
-        "those that it forks hash as it does"
+        "forked workers inherit the server's hash seed"
     )
     assert worker_environment(spec(), PLACE, "t", {})["PYTHONHASHSEED"] == "0"
     assert worker_environment(spec(), PLACE, "t", {"PYTHONHASHSEED": "7"})["PYTHONHASHSEED"] == "7"
@@ -101,8 +101,6 @@ def test_all_workers_of_a_job_hash_strings_alike(monkeypatch: pytest.MonkeyPatch
     ("setting", "seen"),
     [({}, "1"), ({"CUDA_VISIBLE_DEVICES": "4,GPU-7"}, "GPU-7"), ({"CUDA_VISIBLE_DEVICES": ""}, "")],
 )
-def test_a_fill_job_sees_its_slots_gpu_and_none_where_the_node_shows_none(
-    setting: dict[str, str], seen: str
-) -> None:
+def test_backfill_job_sees_only_its_slots_gpu(setting: dict[str, str], seen: str) -> None:
     start = StartBackfill(fill=1, run=1, node="n", slot=1, command=("x",), directory="/")
     assert fill_environment(start, mark="m", base=setting)["CUDA_VISIBLE_DEVICES"] == seen

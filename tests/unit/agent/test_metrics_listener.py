@@ -1,4 +1,4 @@
-"""The agent's metrics listener: a token or loopback, GET only, and nobody holds it up."""
+"""The metrics listener's authentication, routing and limits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def with_listener(story: Callable[[int], Awaitable[None]], *, open_to_all: bool 
     asyncio.run(run())
 
 
-def test_only_a_token_of_the_job_opens_it_and_only_metrics_are_there() -> None:
+def test_listener_requires_a_token_and_serves_only_metrics() -> None:
     async def story(port: int) -> None:
         for token in (TOKEN, read_token(TOKEN)):
             answer = await ask(port, "GET /metrics", token)
@@ -54,14 +54,14 @@ def test_only_a_token_of_the_job_opens_it_and_only_metrics_are_there() -> None:
     with_listener(story)
 
 
-def test_processes_of_this_machine_need_no_token_when_it_is_open() -> None:
+def test_open_listener_needs_no_token_on_loopback() -> None:
     async def story(port: int) -> None:
         assert (await ask(port, "GET /metrics", None)).startswith("HTTP/1.1 200")
 
     with_listener(story, open_to_all=True)
 
 
-def test_those_who_ask_slowly_or_too_much_hold_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_and_oversized_requests_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_listener, "REQUEST_TIMEOUT_S", 0.5)
 
     async def story(port: int) -> None:
@@ -80,7 +80,7 @@ def test_those_who_ask_slowly_or_too_much_hold_nobody_up(monkeypatch: pytest.Mon
     with_listener(story)
 
 
-def test_a_port_in_use_is_one_line() -> None:
+def test_port_in_use_raises_a_clear_error() -> None:
     async def story(port: int) -> None:
         second = MetricsListener(MetricsAddress(port=port), TOKEN, lambda: b"", "text/plain")
         with pytest.raises(UsageError, match=f"--metrics-port {port} on 127.0.0.1 is in use"):

@@ -1,4 +1,4 @@
-"""HOST:PORT is read as it is written, and what is none is refused in one line."""
+"""Formatting and parsing of HOST:PORT addresses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.wire.address import format_address, parse_address, plain_host
         ("fe80::1%eth0", 29500, "[fe80::1%eth0]:29500"),
     ],
 )
-def test_an_address_is_read_as_it_was_written(host: str, port: int, text: str) -> None:
+def test_address_round_trips(host: str, port: int, text: str) -> None:
     assert format_address(host, port) == text
     assert parse_address(text) == (host, port)
 
@@ -40,7 +40,7 @@ def test_an_address_is_read_as_it_was_written(host: str, port: int, text: str) -
         *("[]:80", "[host]:80", "[::1:80", "::1]:80", "a b:80", "http://host:80", "host:80\n", "[[::1]]:80"),
     ],
 )
-def test_what_is_no_address_is_refused_in_one_line(text: str) -> None:
+def test_invalid_address_raises_a_one_line_error(text: str) -> None:
     with pytest.raises(ValueError, match="not an address") as caught:
         parse_address(text)
     assert "\n" not in str(caught.value)

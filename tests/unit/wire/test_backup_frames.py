@@ -1,4 +1,4 @@
-"""A record arrives whole whatever changed, only the change travels, and no bytes can do harm."""
+"""State record frames round-trip, carry only changes and reject corrupt input."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def record(payload: bytes, sequence: int = 1, **changed: object) -> RecordSent:
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=4000), st.binary(max_size=4000))
-def test_any_record_after_any_other_arrives_as_it_was(before: bytes, after: bytes) -> None:
+def test_any_record_round_trips_after_any_other(before: bytes, after: bytes) -> None:
     sent = record(after, lineage="", kind="start")
     assert unpack_record(pack_record(sent, before), before) == sent
 
 
-def test_only_what_changed_travels_though_the_front_grows() -> None:
+def test_only_changed_blocks_are_sent_when_the_header_grows() -> None:
     noise = random.Random(0).randbytes(1 << 20)
     before, changed = b"step 9" + noise, bytearray(b"step 10" + noise)
     changed[500_000] ^= 1
@@ -41,7 +41,7 @@ def test_only_what_changed_travels_though_the_front_grows() -> None:
     assert changed_ranges(before, before) == []
 
 
-def test_a_change_against_another_record_is_noticed() -> None:
+def test_delta_against_the_wrong_record_is_rejected() -> None:
     noise = random.Random(1).randbytes(5000)
     frame = pack_record(record(b"a" * 100 + noise), noise)
     for wrong in (b"", noise[:-1], noise[1:] + b"x", bytes(5000)):
@@ -51,7 +51,7 @@ def test_a_change_against_another_record_is_noticed() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_bent_frames_end_as_one_error_or_as_the_record(data: st.DataObject) -> None:
+def test_corrupt_frame_raises_or_yields_the_original_payload(data: st.DataObject) -> None:
     before = bytes(2000)
     sent = record(bytes(range(256)) * 8)
     frame = bytearray(pack_record(sent, before))
@@ -65,7 +65,7 @@ def test_bent_frames_end_as_one_error_or_as_the_record(data: st.DataObject) -> N
     assert arrived.payload == sent.payload
 
 
-def test_an_acknowledgement_says_what_was_kept() -> None:
+def test_acknowledgement_round_trips() -> None:
     assert unpack_ack(pack_ack(5, True)) == (5, True)
     assert unpack_ack(pack_ack(1 << 40, False)) == (1 << 40, False)
     with pytest.raises(WireError):

@@ -1,4 +1,4 @@
-"""The codec's promises: every message survives the wire, and nothing but a message gets through."""
+"""The codec round-trips every message and rejects everything else."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PLAIN = st.recursive(
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
-    """Any value that the annotation allows."""
+    """Return a strategy for any value that the annotation allows."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     simple = {
         int: INTS,
@@ -67,7 +67,7 @@ def messages_of(cls: type) -> st.SearchStrategy[Any]:
 
 
 @pytest.mark.parametrize("name", sorted(MESSAGE_TYPES))
-def test_every_message_survives_the_wire(name: str) -> None:
+def test_every_message_round_trips(name: str) -> None:
     @settings(max_examples=25, deadline=None, database=None)
     @given(messages_of(MESSAGE_TYPES[name]))
     def survives(message: object) -> None:
@@ -76,7 +76,7 @@ def test_every_message_survives_the_wire(name: str) -> None:
     survives()
 
 
-def test_events_actions_and_messages_are_all_known() -> None:
+def test_events_actions_and_messages_are_registered() -> None:
     for name in (
         "WorkerExited",
         "StopRequested",
@@ -90,7 +90,7 @@ def test_events_actions_and_messages_are_all_known() -> None:
         assert name in MESSAGE_TYPES
 
 
-def test_nested_values_come_back_as_their_own_types() -> None:
+def test_nested_values_keep_their_types() -> None:
     vote = Vote(worker=3, rank=1, shard="s", held_shard=None, step=4, lineage=Lineage("ab", 4, (0, 0, 1, 1)))
     verdict = RecoveryPlan(
         target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r"
@@ -100,7 +100,7 @@ def test_nested_values_come_back_as_their_own_types() -> None:
     assert decode(encode(vote)) == vote
 
 
-def test_an_enum_member_is_told_from_its_text_only_by_the_annotation() -> None:
+def test_enum_member_is_encoded_as_its_value() -> None:
     raw = json.loads(
         encode(RecoveryPlan(target=None, lineage=None, courses={1: Course.ROLL}, checkpoint=None, reason=""))
     )
@@ -126,13 +126,13 @@ PARKED = {"type": "WorkerParked", "worker": 1, "readiness": "warm", "held_bytes"
         ({"extra": 1}, "has unknown field 'extra'"),
     ],
 )
-def test_a_wrong_field_is_one_clear_line(change: dict[str, Any], said: str) -> None:
+def test_invalid_field_raises_a_one_line_error(change: dict[str, Any], said: str) -> None:
     with pytest.raises(WireError) as caught:
         decode(json.dumps(PARKED | change).encode())
     assert said in str(caught.value) and "\n" not in str(caught.value)
 
 
-def test_a_missing_field_is_refused_even_when_it_has_a_default() -> None:
+def test_missing_field_is_rejected_even_with_a_default() -> None:
     raw = json.loads(encode(WorkerExited(worker=1, status=-9)))
     del raw["oom_killed"]
     with pytest.raises(WireError, match="WorkerExited lacks oom_killed"):
@@ -154,14 +154,14 @@ def test_a_missing_field_is_refused_even_when_it_has_a_default() -> None:
         b'{"type": "WorkerParked", "worker": ' + b"9" * 5000 + b', "readiness": "warm"}',
     ],
 )
-def test_what_is_no_message_is_a_wire_error(data: bytes) -> None:
+def test_malformed_input_raises_wire_error(data: bytes) -> None:
     with pytest.raises(WireError) as caught:
         decode(data)
     assert len(str(caught.value)) < 200
 
 
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "1e999", "-1e999"])
-def test_a_number_that_is_not_finite_is_refused(number: str) -> None:
+def test_non_finite_number_is_rejected(number: str) -> None:
     text = encode(KillWorker(worker=1, reason="r", grace_s=0.25)).decode().replace("0.25", number)
     with pytest.raises(WireError):
         decode(text.encode())
@@ -172,10 +172,10 @@ def test_a_number_that_is_not_finite_is_refused(number: str) -> None:
         decode(suspected.encode())
 
 
-def test_the_sender_finds_its_own_mistake() -> None:
+def test_encode_rejects_invalid_messages() -> None:
     with pytest.raises(WireError, match=r"WorkerParked\.worker: expected a whole number"):
         encode(WorkerIdle(worker="1", readiness="warm"))  # type: ignore[arg-type]
-    with pytest.raises(WireError, match="no message"):
+    with pytest.raises(WireError, match="not a protocol message"):
         encode(object())
     with pytest.raises(WireError, match="not finite"):
         encode(KillWorker(worker=1, reason="", grace_s=float("nan")))
@@ -185,14 +185,14 @@ def test_the_sender_finds_its_own_mistake() -> None:
         encode(Announce(generation=Generation(number=1, ranks=(None,)), reason=""))  # type: ignore[arg-type]
 
 
-def test_text_of_the_machine_with_stray_surrogates_can_still_be_sent() -> None:
+def test_lone_surrogates_are_escaped() -> None:
     message = decode(
         encode(WorkerSuspected(worker=1, reason="file caf\udce9.py", evidence={"log": "\udcff"}))
     )
     assert message.reason == "file caf\\udce9.py" and message.evidence == {"log": "\\udcff"}
 
 
-def test_bytes_travel_as_base64_and_nothing_else_passes_for_it() -> None:
+def test_bytes_are_strict_base64() -> None:
     assert decode(encode(Fetched(request=1, data=b"\x00\xff"))).data == b"\x00\xff"
     assert decode(encode(StoreReply(request=1, ok=True, values=(b"", b"a")))).values == (b"", b"a")
     for wrong in ("a", "!!!!", "é", 5, ["YQ=="]):
@@ -202,14 +202,14 @@ def test_bytes_travel_as_base64_and_nothing_else_passes_for_it() -> None:
 
 
 @pytest.mark.parametrize("key", ["01", "+1", " 1", "1_0", "x", "", "1.0", "９"])
-def test_a_numbers_key_has_one_spelling(key: str) -> None:
+def test_integer_keys_must_be_canonical(key: str) -> None:
     raw = json.loads(encode(Announce(generation=Generation(number=1, ranks=(1,), donors={5: 0}), reason="")))
     raw["generation"]["donors"] = {key: 0}
     with pytest.raises(WireError):
         decode(json.dumps(raw).encode())
 
 
-def test_ten_thousand_random_inputs_give_a_message_or_a_wire_error() -> None:
+def test_random_input_yields_a_message_or_wire_error() -> None:
     dice = random.Random(20261130)
     seeds = [
         encode(Hello(version=1, token="t", worker=3, pid=44, role="control")),

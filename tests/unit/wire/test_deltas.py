@@ -1,4 +1,4 @@
-"""A change is the announcement it stands for, and never fits another generation."""
+"""A delta reproduces its announcement and applies only to its base generation."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def pairs(draw: st.DrawFn) -> tuple[Announce, Announce]:
 
 
 @given(pairs())
-def test_a_change_over_the_wire_is_the_whole_announcement(pair: tuple[Announce, Announce]) -> None:
+def test_encoded_delta_reproduces_the_announcement(pair: tuple[Announce, Announce]) -> None:
     old, new = pair
     change = change_between(old, new)
     assert change is not None
     assert changed(old, decode(encode(change))) == new
 
 
-def test_another_world_is_told_whole() -> None:
+def test_full_restart_or_resize_has_no_delta() -> None:
     old = Announce(generation=Generation(number=1, ranks=(1, 2)), reason="")
     assert (
         change_between(old, Announce(generation=Generation(number=2, ranks=(3, 4), fresh=True), reason=""))
@@ -51,15 +51,15 @@ def test_another_world_is_told_whole() -> None:
 
 
 @pytest.mark.parametrize("known", [None, 4])
-def test_a_change_of_an_unknown_generation_is_refused(known: int | None) -> None:
+def test_delta_against_an_unknown_generation_is_rejected(known: int | None) -> None:
     change = AnnounceChange(base=5, number=6, ranks={}, donors={}, planned=False, store="", reason="")
     old = None if known is None else Announce(generation=Generation(number=known, ranks=(1,)), reason="")
-    with pytest.raises(WireError, match="does not fit"):
+    with pytest.raises(WireError, match="does not apply"):
         changed(old, change)
 
 
-def test_a_rank_that_does_not_exist_is_refused() -> None:
+def test_delta_with_an_unknown_rank_is_rejected() -> None:
     old = Announce(generation=Generation(number=5, ranks=(1,)), reason="")
     change = AnnounceChange(base=5, number=6, ranks={1: 9}, donors={}, planned=False, store="", reason="")
-    with pytest.raises(WireError, match="rank 1 of 1"):
+    with pytest.raises(WireError, match="rank 1, but there are 1 ranks"):
         changed(old, change)

@@ -1,4 +1,4 @@
-"""The ring of collectives: what was entered stays readable by another process, whatever became of the writer."""
+"""The flight recorder's entries are readable by another process, even after the writer is killed."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def made(tmp_path: Path) -> Ring:
     return Ring.create(str(tmp_path / "worker-3.ring"), 3)
 
 
-def test_every_collective_that_a_group_answers_has_a_code() -> None:
+def test_every_supported_collective_has_a_code() -> None:
     assert set(fake_collectives.ANSWERS) <= set(CODES)
 
 
-def test_calls_are_numbered_and_marked_as_they_end(made: Ring) -> None:
+def test_calls_are_numbered_and_marked_when_they_end(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(2, "0-1#0", "0-1", 2, 1)
@@ -42,7 +42,7 @@ def test_calls_are_numbered_and_marked_as_they_end(made: Ring) -> None:
     assert read(made.copy())[0].calls[1].failed
 
 
-def test_the_last_hundred_are_kept_and_the_count_goes_on(made: Ring) -> None:
+def test_last_hundred_calls_are_kept_and_numbering_continues(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -53,7 +53,7 @@ def test_the_last_hundred_are_kept_and_the_count_goes_on(made: Ring) -> None:
     assert [call.sequence for call in log.calls] == list(range(901, 1001))
 
 
-def test_a_late_mark_never_falls_on_a_newer_call(made: Ring) -> None:
+def test_late_completion_does_not_mark_a_newer_call(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -64,7 +64,7 @@ def test_a_late_mark_never_falls_on_a_newer_call(made: Ring) -> None:
     assert all(call.ended_ns == 0 for call in read(made.copy())[0].calls)
 
 
-def test_a_new_generation_counts_from_one_and_keeps_what_went_before(made: Ring) -> None:
+def test_new_generation_restarts_numbering_and_keeps_older_calls(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -77,7 +77,7 @@ def test_a_new_generation_counts_from_one_and_keeps_what_went_before(made: Ring)
     assert log.entered(0) == 2 and log.entered(1) == 1 and log.entered(7) == 0
 
 
-def test_sends_and_receives_name_the_other_side_and_take_no_number(made: Ring) -> None:
+def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -92,7 +92,7 @@ def test_sends_and_receives_name_the_other_side_and_take_no_number(made: Ring) -
     ]
 
 
-def test_groups_beyond_the_room_go_unrecorded(made: Ring) -> None:
+def test_groups_beyond_the_limit_are_not_recorded(made: Ring) -> None:
     assert all(made.add_group() for _ in range(MAX_GROUPS))
     assert made.add_group() is None
 
@@ -101,7 +101,7 @@ def waited(ring: Ring) -> int:
     return waited_ns(ring.copy(), time.monotonic_ns())
 
 
-def test_who_waits_is_told_by_the_newest_call_alone(made: Ring) -> None:
+def test_wait_time_depends_only_on_the_latest_call(made: Ring) -> None:
     assert waited(made) == 0
     group = made.add_group()
     assert group is not None
@@ -114,7 +114,7 @@ def test_who_waits_is_told_by_the_newest_call_alone(made: Ring) -> None:
     group.ended(forgotten)
 
 
-def test_a_call_that_failed_was_waited_for_until_then(made: Ring) -> None:
+def test_wait_time_of_a_failed_call_ends_at_the_failure(made: Ring) -> None:
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -125,8 +125,8 @@ def test_a_call_that_failed_was_waited_for_until_then(made: Ring) -> None:
     assert waited(made) == 0
 
 
-def test_a_call_costs_microseconds_so_that_no_job_need_do_without(made: Ring) -> None:
-    """One or two, in fact (benchmarks/ring.py); the bound leaves room for a slow machine."""
+def test_recording_a_call_takes_microseconds(made: Ring) -> None:
+    """It typically takes 1-2 us. The bound leaves room for a slow machine."""
     group = made.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -136,7 +136,7 @@ def test_a_call_costs_microseconds_so_that_no_job_need_do_without(made: Ring) ->
     assert time.process_time() - began_s < 20_000 * 20e-6
 
 
-def test_a_killed_writer_leaves_its_calls(tmp_path: Path) -> None:
+def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:
     path = tmp_path / "worker-1.ring"
     code = (
         "import os, signal, sys; from keepstep.wire.flight_recorder import Ring, CODES\n"
@@ -152,13 +152,13 @@ def test_a_killed_writer_leaves_its_calls(tmp_path: Path) -> None:
     assert os.stat(path).st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_is_no_ring_is_refused(tmp_path: Path) -> None:
+def test_file_in_another_format_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.ring").write_bytes(b"\0" * 100)
-    with pytest.raises(WireError, match="not a ring"):
+    with pytest.raises(WireError, match="not a flight recorder"):
         Ring.open(str(tmp_path / "x.ring"))
 
 
-def test_rubbish_is_read_without_an_error() -> None:
+def test_corrupt_snapshot_is_read_without_error() -> None:
     rubbish = os.urandom(2 * rings._SECTION_BYTES + 4096)
     read(rubbish)
     waited_ns(rubbish, time.monotonic_ns())

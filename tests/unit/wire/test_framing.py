@@ -1,4 +1,4 @@
-"""Framing's promises: frames arrive whole and in order, and a bad peer is a WireError."""
+"""Frames arrive complete and in order, and a malformed stream raises WireError."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_frames_arrive_whole_and_in_order(pair: Pair) -> None:
     sender.join(10)
 
 
-def test_a_peer_that_closes_between_frames_is_simply_gone(pair: Pair) -> None:
+def test_close_between_frames_returns_none(pair: Pair) -> None:
     send_frame(pair[0], b"x")
     pair[0].close()
     assert recv_frame(pair[1]) == b"x"
@@ -42,14 +42,14 @@ def test_a_peer_that_closes_between_frames_is_simply_gone(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("part", [b"\x00", b"\x00\x00\x00\x05", b"\x00\x00\x00\x05abc"])
-def test_a_peer_that_stops_in_mid_frame_is_a_wire_error(pair: Pair, part: bytes) -> None:
+def test_truncated_frame_raises_wire_error(pair: Pair, part: bytes) -> None:
     pair[0].sendall(part)
     pair[0].close()
     with pytest.raises(WireError, match="in the middle"):
         recv_frame(pair[1])
 
 
-def test_a_frame_too_large_is_refused_by_sender_and_receiver(pair: Pair) -> None:
+def test_oversized_frame_is_rejected_by_sender_and_receiver(pair: Pair) -> None:
     with pytest.raises(WireError, match=str(MAX_FRAME_BYTES)):
         send_frame(pair[0], bytes(MAX_FRAME_BYTES + 1))
     pair[0].sendall(struct.pack(">I", MAX_FRAME_BYTES + 1))
@@ -57,7 +57,7 @@ def test_a_frame_too_large_is_refused_by_sender_and_receiver(pair: Pair) -> None
         recv_frame(pair[1])
 
 
-def test_asyncio_frames_are_the_same_bytes() -> None:
+def test_asyncio_and_blocking_frames_are_compatible() -> None:
     async def check() -> None:
         left, right = socket.socketpair()
         reader, writer = await asyncio.open_connection(sock=left)
@@ -75,7 +75,7 @@ def test_asyncio_frames_are_the_same_bytes() -> None:
     asyncio.run(asyncio.wait_for(check(), 20))
 
 
-def test_asyncio_reader_refuses_what_the_limit_forbids_and_knows_the_end() -> None:
+def test_asyncio_reader_rejects_oversized_frames_and_detects_eof() -> None:
     async def check() -> None:
         reader = asyncio.StreamReader()
         reader.feed_data(b"\xff\xff\xff\xff")
@@ -88,7 +88,7 @@ def test_asyncio_reader_refuses_what_the_limit_forbids_and_knows_the_end() -> No
     asyncio.run(asyncio.wait_for(check(), 20))
 
 
-def test_ten_thousand_random_streams_give_frames_or_a_wire_error() -> None:
+def test_random_streams_yield_frames_or_wire_error() -> None:
     async def check() -> None:
         dice = random.Random(7)
         for _ in range(10_000):

@@ -1,6 +1,6 @@
-"""Whatever bytes arrive, the decoders answer with a message or with one line that says what is wrong.
+"""For any input, the decoders return a message or raise a one-line WireError.
 
-`make fuzz` looks at a million inputs.
+`make fuzz` runs a million inputs.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TIMEOUT_S = 0 if EXAMPLES > 10_000 else 300
 
 
 def fuzz(share: float) -> settings:
-    """So much of all inputs."""
+    """Return settings that use this share of the example budget."""
     return settings(
         max_examples=math.ceil(share * EXAMPLES),
         deadline=None,
@@ -69,7 +69,7 @@ JSON = st.recursive(
 
 
 def judged(data: bytes) -> None:
-    """A message that can be told again, or a WireError of one line; never anything else."""
+    """Assert that decoding yields a message that round-trips, or a one-line WireError."""
     try:
         message = decode(data)
     except WireError as error:
@@ -84,15 +84,17 @@ def judged(data: bytes) -> None:
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.4)
 @given(st.binary(max_size=200))
-def test_any_bytes(data: bytes) -> None:
+def test_decode_handles_arbitrary_bytes(data: bytes) -> None:
     judged(data)
 
 
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.5)
 @given(st.sampled_from(SEEDS), st.binary(max_size=12), st.integers(0, 400))
-def test_a_message_with_bytes_changed_or_cut(seed: Any, changes: bytes, length: int) -> None:
-    """`changes`: three bytes for each, two of its place and one of what stands there then (cheaper than numbers to draw)."""
+def test_decode_handles_mutated_and_truncated_messages(seed: Any, changes: bytes, length: int) -> None:
+    """Each mutation is three bytes of `changes`, a position and a value. Bytes are cheaper to draw than
+    integers.
+    """
     data = bytearray(encode(seed))
     for place_high, place_low, value in zip(*[iter(changes)] * 3, strict=False):
         data[(place_high << 8 | place_low) % len(data)] = value
@@ -100,7 +102,7 @@ def test_a_message_with_bytes_changed_or_cut(seed: Any, changes: bytes, length: 
 
 
 def plainest(hint: Any) -> Any:
-    """A JSON value that the annotation allows, with something in every container."""
+    """Return a minimal JSON value for an annotation, with one item in every container."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     simple = {int: 1, float: 0.5, str: "x", bool: True, bytes: "", Any: None}
     if hint in simple:
@@ -124,14 +126,15 @@ BODIES = {name: {"type": name, **plainest(cls)} for name, cls in MESSAGE_TYPES.i
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.1 / len(BODIES))
 @given(st.lists(st.tuples(st.integers(0, 20), JSON), min_size=1, max_size=3), st.booleans())
-def test_a_message_whose_fields_are_anything(changes: list[tuple[int, Any]], whole: bool) -> None:
-    """To invent a value takes many times as long as to judge it: each is tried in every message.
+def test_decode_handles_arbitrary_field_values(changes: list[tuple[int, Any]], whole: bool) -> None:
+    """Try each value in every message type, since generating it costs far more than decoding it.
 
-    All other fields fit, so that the decoder comes to these; or the last of all is missing.
+    The other fields are valid, so that the decoder reaches the changed ones. Unless `whole`, the last field
+    is missing.
     """
     for valid in BODIES.values():
         body = dict(valid)
-        fields = [*body, "stranger"]
+        fields = [*body, "unknown"]
         for at, value in changes:
             body[fields[at % len(fields)]] = value
         if not whole:
@@ -147,7 +150,7 @@ FRAME = pack_record(RECORD, BEFORE)
 
 
 def judged_record(data: bytes, before: bytes) -> None:
-    """A record that can be sent again, or a WireError of one line."""
+    """Assert that unpacking yields a record that round-trips, or a one-line WireError."""
     try:
         record = unpack_record(data, before)
     except WireError as error:
@@ -161,7 +164,7 @@ def judged_record(data: bytes, before: bytes) -> None:
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.05)
 @given(st.lists(st.tuples(st.integers(0, 90), st.integers(0, 255)), max_size=4), st.integers(0, len(FRAME)))
-def test_a_record_with_bytes_changed_or_cut(changes: list[tuple[int, int]], length: int) -> None:
+def test_unpack_handles_mutated_and_truncated_records(changes: list[tuple[int, int]], length: int) -> None:
     data = bytearray(FRAME)
     for at, value in changes:
         data[at] = value
@@ -176,7 +179,7 @@ def test_a_record_with_bytes_changed_or_cut(changes: list[tuple[int, int]], leng
     st.binary(max_size=24),
     st.integers(0, 24),
 )
-def test_a_record_put_together_from_anything(
+def test_unpack_handles_arbitrary_ranges(
     before: bytes, ranges: list[tuple[int, int]], literal: bytes, size: int
 ) -> None:
     head = _HEAD.pack(1, 0, 0, 0, False, 1, bytes(16), size, zlib.crc32(literal), len(ranges))
@@ -186,9 +189,7 @@ def test_a_record_put_together_from_anything(
 @pytest.fixture(scope="module")
 def source() -> Iterator[StateServer]:
     with serving() as server, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            transfer_server, "_WATCH_INTERVAL_S", 0.0
-        )  # it looks at once whether the target is gone
+        patch.setattr(transfer_server, "_WATCH_INTERVAL_S", 0.0)  # detect a disconnected target immediately
         yield server
 
 
@@ -203,10 +204,12 @@ QUESTION: dict[str, Any] = {"op": "stream", "key": KEY, "wait_s": 1, "identity":
     st.dictionaries(st.sampled_from([*QUESTION, "after", "held", "near"]), JSON, max_size=2),
     st.lists(st.tuples(st.integers(0, 7), st.integers(0, (1 << 64) - 1), st.integers(0, 40)), max_size=2),
 )
-def test_any_question_of_a_target(
+def test_state_server_handles_arbitrary_requests(
     source: StateServer, op: str, changes: dict[str, Any], requests: list[tuple[int, int, int]]
 ) -> None:
-    """It is answered, or the connection ends; nothing else is raised, and nobody waits for a target that is gone."""
+    """The server replies or closes the connection. It raises nothing else and never waits for a closed
+    target.
+    """
     ours, theirs = socket.socketpair()
     with ours, theirs:
         text = json.dumps(QUESTION | {"op": op} | changes).encode()
@@ -218,8 +221,10 @@ def test_any_question_of_a_target(
             source._reply(theirs, question)
 
 
-def test_the_plainest_bodies_are_messages_that_may_be_true() -> None:
-    """Else the test above would look at a single complaint only; and whatever a peer sends is looked at for lies."""
+def test_minimal_bodies_are_valid_messages() -> None:
+    """Otherwise the field fuzzing would only ever hit one error. This also runs validation on every message
+    type.
+    """
     for body in BODIES.values():
         message = decode(json.dumps(body).encode())
         assert encode(message) and doubt(message, world_size=2, newest=1) is None

@@ -1,4 +1,4 @@
-"""Both sides prove the token and neither shows it; what was seen once is worth nothing a second time."""
+"""The peer handshake authenticates both sides without revealing the token, and resists replay."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from keepstep.wire import auth
 TOKEN = "t" * 32
 
 
-def test_both_sides_are_convinced() -> None:
+def test_handshake_authenticates_both_sides() -> None:
     banner = auth.make_banner()
     auth.check_banner(banner)
     greeting = auth.greet(TOKEN, banner, b"hello")
@@ -20,14 +20,14 @@ def test_both_sides_are_convinced() -> None:
     assert TOKEN.encode() not in banner + greeting + answer
 
 
-def test_a_caller_without_the_token_is_no_caller() -> None:
+def test_caller_without_the_token_is_rejected() -> None:
     banner = auth.make_banner()
     assert auth.hello_of(TOKEN, banner, auth.greet("wrong", banner, b"hello")) is None
     for junk in (b"", b"x", bytes(64), bytes(2000)):
         assert auth.hello_of(TOKEN, banner, junk) is None
 
 
-def test_a_listener_without_the_token_convinces_nobody() -> None:
+def test_listener_without_the_token_is_rejected() -> None:
     banner = auth.make_banner()
     greeting = auth.greet(TOKEN, banner, b"hello")
     for answer in (b"", bytes(40), auth.reply("wrong", banner, greeting, b"welcome"), greeting):
@@ -35,7 +35,7 @@ def test_a_listener_without_the_token_convinces_nobody() -> None:
             auth.message_of(TOKEN, banner, greeting, answer)
 
 
-def test_a_greeting_counts_once_and_as_it_is() -> None:
+def test_replayed_or_modified_greeting_is_rejected() -> None:
     banner = auth.make_banner()
     greeting = auth.greet(TOKEN, banner, b"hello")
     assert auth.hello_of(TOKEN, auth.make_banner(), greeting) is None
@@ -45,14 +45,14 @@ def test_a_greeting_counts_once_and_as_it_is() -> None:
         assert auth.hello_of(TOKEN, banner, bytes(bent)) is None
 
 
-def test_an_answer_counts_for_its_own_greeting_only() -> None:
+def test_reply_is_bound_to_its_greeting() -> None:
     banner = auth.make_banner()
     first, second = (auth.greet(TOKEN, banner, b"hello") for _ in range(2))
     with pytest.raises(WireError):
         auth.message_of(TOKEN, banner, second, auth.reply(TOKEN, banner, first, b"welcome"))
 
 
-def test_another_service_on_the_port_is_recognised() -> None:
+def test_banner_of_another_service_is_rejected() -> None:
     for banner in (b"", b"SSH-2.0-OpenSSH_9.2p1 Debian-2+deb12", bytes(36)):
-        with pytest.raises(WireError, match="no agent"):
+        with pytest.raises(WireError, match="not an agent"):
             auth.check_banner(banner)

@@ -1,4 +1,4 @@
-"""The page's promises: records are whole or absent, counters are cheap, other processes see both."""
+"""Shared-memory records are never torn, counters are cheap, and other processes see both."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def path() -> Iterator[str]:
 
 @contextlib.contextmanager
 def child(code: str, *args: str) -> Iterator[subprocess.Popen[str]]:
-    """Another Python process, once it has said its first word; killed at the block's end."""
+    """Run a Python process, yield once it prints "writing", and kill it on exit."""
     command = [sys.executable, "-c", code, *args]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -43,7 +43,7 @@ def child(code: str, *args: str) -> Iterator[subprocess.Popen[str]]:
             process.send_signal(signal.SIGKILL)
 
 
-def test_the_newest_steps_say_how_long_they_were_computed(path: str) -> None:
+def test_compute_times_of_the_latest_steps_are_kept(path: str) -> None:
     with Page.create(path, worker=7) as mine, Page.open(path) as theirs:
         assert theirs.computed_ns(100) == []
         for step in range(300):
@@ -67,7 +67,7 @@ def test_counters_written_by_one_mapping_are_read_by_another(path: str) -> None:
         assert before <= theirs.phase_since_ns <= time.monotonic_ns()
 
 
-def test_records_come_back_newest_first_and_start_is_preferred(path: str) -> None:
+def test_records_are_newest_first_and_start_is_preferred(path: str) -> None:
     with Page.create(path, worker=0) as mine, Page.open(path) as theirs:
         mine.write_record("gate", 3, LINEAGE, b"gate three")
         mine.write_record("start", 3, LINEAGE, b"start three")
@@ -85,7 +85,7 @@ def test_records_come_back_newest_first_and_start_is_preferred(path: str) -> Non
         assert theirs.find(OTHER, 3) is None and theirs.find(LINEAGE, 4) is None
 
 
-def test_an_empty_lineage_is_not_a_lineage_of_zeros(path: str) -> None:
+def test_empty_lineage_differs_from_all_zeros(path: str) -> None:
     with Page.create(path, worker=0) as page:
         page.write_record("start", 0, "", b"first")
         page.write_record("start", 0, "0" * 32, b"zeros")
@@ -94,7 +94,7 @@ def test_an_empty_lineage_is_not_a_lineage_of_zeros(path: str) -> None:
         assert zeros is not None and zeros.payload == b"zeros"
 
 
-def test_four_records_are_kept_and_a_redone_step_pushes_none_of_them_out(path: str) -> None:
+def test_retried_step_evicts_none_of_the_four_records(path: str) -> None:
     with Page.create(path, worker=0) as page:
         for step in range(5):
             page.write_record("start", step, LINEAGE, b"start %d" % step)
@@ -111,7 +111,7 @@ def test_four_records_are_kept_and_a_redone_step_pushes_none_of_them_out(path: s
         }
 
 
-def test_a_second_writer_goes_on_where_the_first_one_stopped(path: str) -> None:
+def test_second_writer_continues_the_sequence(path: str) -> None:
     with Page.create(path, worker=0) as first:
         for step in range(3):
             first.write_record("start", step, LINEAGE, b"%d" % step)
@@ -122,7 +122,7 @@ def test_a_second_writer_goes_on_where_the_first_one_stopped(path: str) -> None:
         assert [record.sequence for record in second.records()] == [6, 5, 4, 3]
 
 
-def test_a_flipped_byte_hides_that_record_only(path: str) -> None:
+def test_corrupt_byte_invalidates_only_its_record(path: str) -> None:
     with Page.create(path, worker=0) as page:
         page.write_record("start", 1, LINEAGE, b"one " * 100)
         page.write_record("start", 2, LINEAGE, b"two " * 100)
@@ -138,7 +138,7 @@ def test_a_flipped_byte_hides_that_record_only(path: str) -> None:
         assert [record.step for record in page.records()] == [2, 1]
 
 
-def test_too_large_a_payload_is_refused_with_both_sizes(path: str) -> None:
+def test_oversized_payload_error_names_both_sizes(path: str) -> None:
     with Page.create(path, worker=0, record_bytes=1000) as page:
         page.write_record("start", 0, "", b"x" * 1000)
         with pytest.raises(ValueError, match=r"1001 bytes .* 1000 bytes"):
@@ -146,7 +146,7 @@ def test_too_large_a_payload_is_refused_with_both_sizes(path: str) -> None:
         assert [record.step for record in page.records()] == [0]
 
 
-def test_nonsense_is_refused_in_one_line(path: str) -> None:
+def test_invalid_arguments_and_files_are_rejected(path: str) -> None:
     with Page.create(path, worker=0) as page:
         with pytest.raises(ValueError, match="'start' or 'gate'"):
             page.write_record("end", 0, "", b"")
@@ -158,7 +158,7 @@ def test_nonsense_is_refused_in_one_line(path: str) -> None:
         file.truncate(8192)
     with pytest.raises(WireError, match="8192 bytes"):
         Page.open(path)
-    for content, complaint in ((b"", "too few"), (b"x" * 8192, "not a page")):
+    for content, complaint in ((b"", "too few"), (b"x" * 8192, "not a shared-memory segment")):
         Path(path).write_bytes(content)
         with pytest.raises(WireError, match=complaint):
             Page.open(path)
@@ -172,7 +172,7 @@ def test_the_file_is_private_and_sparse(path: str) -> None:
         assert status.st_blocks * 512 < 1 << 20 < status.st_size
 
 
-def test_the_page_loads_neither_torch_nor_numpy() -> None:
+def test_module_imports_neither_torch_nor_numpy() -> None:
     code = (
         "import keepstep.wire.shared_memory, sys; print([m for m in ('torch', 'numpy') if m in sys.modules])"
     )
@@ -204,7 +204,7 @@ def check_whole(page: Page) -> list[int]:
 
 
 @pytest.mark.timeout(60)
-def test_a_reader_beside_a_writer_never_sees_a_torn_record(path: str) -> None:
+def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
     with Page.create(path, worker=0) as page:
         seen: set[int] = set()
         with child(WRITE_FOR_EVER, path):
@@ -215,13 +215,13 @@ def test_a_reader_beside_a_writer_never_sees_a_torn_record(path: str) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_a_writer_killed_in_mid_write_leaves_its_four_newest_records_whole(path: str) -> None:
+def test_latest_four_records_survive_sigkill_during_a_write(path: str) -> None:
     rng = random.Random(1)
     last = -1
     with Page.create(path, worker=0) as page:
         for _ in range(12):
             with child(WRITE_FOR_EVER, path):
-                time.sleep(rng.uniform(0.01, 0.06))  # any moment will do
+                time.sleep(rng.uniform(0.01, 0.06))  # kill at a random point
             steps = check_whole(page)
             assert len(steps) == KEPT_RECORDS
             assert steps == list(range(steps[0], steps[0] - KEPT_RECORDS, -1))
@@ -229,7 +229,7 @@ def test_a_writer_killed_in_mid_write_leaves_its_four_newest_records_whole(path:
             last = steps[0]
 
 
-def test_costs_are_printed(path: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_writes_take_microseconds(path: str, capsys: pytest.CaptureFixture[str]) -> None:
     def best_us(action: object, times: int) -> float:
         assert callable(action)
         best = float("inf")
@@ -247,6 +247,7 @@ def test_costs_are_printed(path: str, capsys: pytest.CaptureFixture[str]) -> Non
         count = best_us(lambda: setattr(page, "collectives", page.collectives + 1), 5000)
     with capsys.disabled():
         print(
-            f"\n  page: 16 KiB record {write:.1f} us, enter(phase) {enter:.2f} us, counter += 1 {count:.2f} us"
+            f"\n  segment: 16 KiB record {write:.1f} us, enter(phase) {enter:.2f} us, counter += 1 "
+            f"{count:.2f} us"
         )
-    assert write < 300 and enter < 10 and count < 10  # ten times the promise: this machine is shared
+    assert write < 300 and enter < 10 and count < 10  # ten times the target, to allow for a shared machine

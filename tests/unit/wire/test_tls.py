@@ -1,4 +1,4 @@
-"""TLS by the user's files: both ends show a certificate, and each way to fail is one line that says which."""
+"""Mutual TLS from certificate files, with a specific one-line error for each failure."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def talk(
     server: TlsFiles | None, client: TlsFiles | None, *, host: str = "127.0.0.1", by_name: bool = True
 ) -> str:
-    """One echo between two real sockets. Returns "ok", or what the client says went wrong."""
+    """Echo a message between two real sockets. Return "ok" or the client's error."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -62,39 +62,37 @@ def talk(
             thread.join(10)
 
 
-def test_both_ends_with_certificates_of_one_authority_talk(own: Authority) -> None:
+def test_certificates_from_one_authority_connect(own: Authority) -> None:
     assert talk(own.issue("server"), own.issue("client", ["elsewhere"])) == "ok"
 
 
-def test_each_wrong_certificate_is_named(own: Authority, foreign: Authority) -> None:
+def test_each_certificate_error_is_explained(own: Authority, foreign: Authority) -> None:
     client = own.issue("client2")
     assert "not signed by the authority in --tls-ca" in talk(foreign.issue("server"), client)
     assert "certificate of the controller has expired" in talk(own.issue("old", expired=True), client)
     named = own.issue("named", ["node7.example"])
     assert "is for another host" in talk(named, client)
-    assert talk(named, client, by_name=False) == "ok"  # between nodes the authority and the token count
+    assert talk(named, client, by_name=False) == "ok"  # host names are not checked between nodes
     mixed = dataclasses.replace(foreign.issue("client"), ca=str(own.certificate))
     assert "does not accept our certificate" in talk(own.issue("server3"), mixed)
     expired = own.issue("client3", expired=True)
     assert "does not accept our certificate: it has expired" in talk(own.issue("server4"), expired)
-    assert "wants a certificate" in talk(own.issue("server5"), None)
-    assert "does not speak TLS" in talk(None, client)
+    assert "requires a certificate" in talk(own.issue("server5"), None)
+    assert "does not use TLS" in talk(None, client)
 
 
-def test_files_that_cannot_serve_are_one_line(own: Authority, tmp_path: Path) -> None:
+def test_unusable_files_raise_a_clear_error(own: Authority, tmp_path: Path) -> None:
     good, other = own.issue("good"), own.issue("other")
     with pytest.raises(UsageError, match="does not belong to --tls-cert"):
         dataclasses.replace(good, key=other.key).server()
     (tmp_path / "text").write_text("no certificate")
-    with pytest.raises(UsageError, match="holds no certificate in PEM form"):
+    with pytest.raises(UsageError, match="contains no certificate in PEM form"):
         dataclasses.replace(good, ca=str(tmp_path / "text")).client()
     with pytest.raises(UsageError, match="cannot be read: No such file"):
         dataclasses.replace(good, key=str(tmp_path / "none")).client()
 
 
-def test_what_is_wrong_with_ones_own_certificate_is_found_before_anything_is_connected(
-    own: Authority, foreign: Authority
-) -> None:
+def test_own_certificate_is_validated_before_connecting(own: Authority, foreign: Authority) -> None:
     check_files(own.issue("mine", ["anything"]))
     with pytest.raises(UsageError, match=r"--tls-cert .*old2.pem has expired"):
         check_files(own.issue("old2", expired=True))
@@ -103,7 +101,7 @@ def test_what_is_wrong_with_ones_own_certificate_is_found_before_anything_is_con
         check_files(mixed)
 
 
-def test_workers_hear_of_the_files_by_their_environment(own: Authority) -> None:
+def test_paths_round_trip_through_the_environment(own: Authority) -> None:
     files = own.issue("worker")
     assert TlsFiles.from_environment(files.environment()) == files
     assert TlsFiles.from_environment({"KEEPSTEP_TLS_CERT": "a"}) is None

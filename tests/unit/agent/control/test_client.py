@@ -1,4 +1,4 @@
-"""Whether the other machine has got what was sent: an agent that is heard, but hears nobody, keeps still by that."""
+"""Counting unacknowledged bytes, which pauses the heartbeats of an agent that can send but not receive."""
 
 import contextlib
 import socket
@@ -7,7 +7,7 @@ import time
 from keepstep.agent.control.client import unacknowledged
 
 
-def test_what_the_other_side_does_not_take_is_counted() -> None:
+def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -23,4 +23,4 @@ def test_what_the_other_side_does_not_take_is_counted() -> None:
                     while True:
                         sender.send(bytes(1 << 20))
                 assert unacknowledged(sender.fileno()) > 0
-        assert unacknowledged(sender.fileno()) == 0, "it is closed"
+        assert unacknowledged(sender.fileno()) == 0, "a closed socket has none"

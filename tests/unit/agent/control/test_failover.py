@@ -1,4 +1,4 @@
-"""A node's copy of the ledger: what it has promised outlives its agent, a full disk and a half-written line."""
+"""The follower's ledger replica and votes across agent restarts, full disks and partial writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SEATS = ("(controller)", "a", "b")
 def question(
     *hashes: str, after: int = 0, before: str = "", term: int = 1, seats: tuple[str, ...] = SEATS
 ) -> dict[str, Any]:
-    """The controller's, with all that it has."""
+    """Return the arguments of a "keep_ledger" RPC that ends with the controller's latest entry."""
     order = AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=True
     )
@@ -38,7 +38,7 @@ def question(
 
 
 class Desk(DeputyDesk):
-    """Of node a; the controller has been away for `away` seconds."""
+    """The follower on node a. `away` is how long the controller has been unreachable, in seconds."""
 
     def __init__(self, folder: Path, *, able: bool = True) -> None:
         self.away, self.seen, self.hosted = 0.0, [], []
@@ -57,7 +57,7 @@ class Desk(DeputyDesk):
         self.hosted.append(folder)
 
     def kept(self, *hashes: str, **more: Any) -> AppendEntriesReply:
-        """What it answers to an order of a controller whose newest entry is the last of these."""
+        """Send these entries to the follower and return its reply."""
         found = decode(asyncio.run(self.keep(question(*hashes, **more))))
         assert isinstance(found, AppendEntriesReply)
         return found
@@ -74,34 +74,34 @@ class Desk(DeputyDesk):
         return [json.loads(line)[-1] for line in lines]
 
 
-def test_what_is_kept_and_promised_outlives_the_agent(tmp_path: Path) -> None:
+def test_entries_and_votes_survive_an_agent_restart(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     assert desk.kept("1", "2").ok and desk.kept("3", after=2, before="2").ok
     assert desk.written == ["1", "2", "3"]
     desk = Desk(tmp_path)
     desk.away = 60.0
-    assert not desk.votes(), "whether it still has a seat only a controller can tell"
+    assert not desk.votes(), "a restarted agent is not a voter until the controller adds it"
     assert desk.kept(after=3, before="3").ok
     desk.away = 1.0
-    assert not desk.votes(), "the controller was there just now"
+    assert not desk.votes(), "the controller was reachable too recently"
     desk.away = 2.0
     assert desk.votes()
     desk = Desk(tmp_path)
     refused = desk.kept("4", after=3, before="3")
-    assert (refused.ok, refused.term) == (False, 2), "a controller that it has given up"
+    assert (refused.ok, refused.term) == (False, 2), "a controller of an older term must be rejected"
     assert desk.kept("4", after=3, before="3", term=2).ok
     desk.away = 60.0
-    assert not desk.votes(term=2, seat="c"), "it has voted in that term"
+    assert not desk.votes(term=2, seat="c"), "it has already voted in that term"
 
 
-def test_entries_of_which_another_controller_knows_nothing_leave_the_file_as_well(tmp_path: Path) -> None:
+def test_conflicting_entries_are_removed_from_the_file(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     desk.kept("1", "2", "3")
     assert desk.kept("2'", after=1, before="1", term=2).ok
     assert desk.written == ["1", "2'"]
 
 
-def test_a_line_that_was_half_written_is_asked_for_again(tmp_path: Path) -> None:
+def test_partially_written_entry_is_requested_again(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     desk.kept("1", "2")
     file = tmp_path / "deputy-a" / ENTRIES
@@ -113,7 +113,7 @@ def test_a_line_that_was_half_written_is_asked_for_again(tmp_path: Path) -> None
 
 
 def fill(disk: pytest.MonkeyPatch) -> None:
-    """It takes nothing, until `undo`."""
+    """Make every file open fail as if the disk were full."""
 
     def refuse(*_: Any, **__: Any) -> None:
         raise OSError("no space left on device")
@@ -121,7 +121,7 @@ def fill(disk: pytest.MonkeyPatch) -> None:
     disk.setattr(Path, "open", refuse)
 
 
-def test_a_promise_that_the_disk_does_not_take_costs_the_copy_and_not_its_truth(
+def test_failure_to_persist_a_term_discards_the_replica(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk = Desk(tmp_path)
@@ -130,14 +130,14 @@ def test_a_promise_that_the_disk_does_not_take_costs_the_copy_and_not_its_truth(
         with pytest.raises(OSError, match="no space"):
             desk.kept("1", "2")
     desk.away = 60.0
-    assert not desk.votes(), "it may lack what others relied on"
+    assert not desk.votes(), "it may lack entries that a quorum relied on"
     assert not desk.kept("3", after=2, before="2").ok, "the second entry is not here"
     assert desk.kept("1", "2", "3").ok
     assert desk.written == ["1", "2", "3"]
 
 
-def test_a_disk_that_is_full_later_stops_no_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing was settled any more once the disks of both deputies were full, and after ten minutes the controller ended."""
+def test_full_disk_does_not_block_appending_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise full disks on both followers would block all commits until the controller exits."""
     desk = Desk(tmp_path)
     assert desk.kept("1").written
     with monkeypatch.context() as disk:
@@ -145,13 +145,13 @@ def test_a_disk_that_is_full_later_stops_no_decision(tmp_path: Path, monkeypatch
         found = desk.kept("2", after=1, before="1", seats=("(controller)", "a"))
         assert found.ok and found.length == 2 and not found.written
         desk.away = 60.0
-        assert not desk.votes(), "a vote that is forgotten could be given twice"
+        assert not desk.votes(), "an unpersisted vote could be cast twice"
         desk.away = 0.0
     assert desk.kept("3", after=2, before="2").written
     assert desk.written == ["1", "2", "3"]
 
 
-def test_who_leaves_votes_for_nobody_and_the_end_of_the_job_leaves_no_copy(tmp_path: Path) -> None:
+def test_resigning_stops_voting_and_job_end_deletes_the_replica(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     desk.kept("1")
     desk.away = 60.0
@@ -162,24 +162,24 @@ def test_who_leaves_votes_for_nobody_and_the_end_of_the_job_leaves_no_copy(tmp_p
     assert not list(tmp_path.iterdir())
 
 
-def test_a_node_that_cannot_host_a_controller_says_so(tmp_path: Path) -> None:
-    with pytest.raises(WireError, match="no controller can be started here"):
+def test_node_that_cannot_host_a_controller_rejects_entries(tmp_path: Path) -> None:
+    with pytest.raises(WireError, match="this node cannot host a controller"):
         Desk(tmp_path, able=False).kept("1")
 
 
-def test_where_the_controller_went_is_told_to_whoever_asks_and_to_the_next_agent(tmp_path: Path) -> None:
+def test_new_controller_address_is_shared_and_persisted(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     assert desk.answer(LeaderQuery(job="j")).url == ""
     for term, url in ((3, "ws://three"), (2, "ws://two")):
         desk.answer(ControllerMoved(job="j", term=term, url=url))
-    assert desk.seen == ["ws://three"], "the newest counts"
+    assert desk.seen == ["ws://three"], "the highest term wins"
     for one in (desk, Desk(tmp_path)):
         assert one.answer(LeaderQuery(job="j")) == ControllerMoved(job="j", term=3, url="ws://three")
         assert one.answer(LeaderQuery(job="another")).url == ""
 
 
-def test_who_votes_for_another_while_its_own_votes_are_counted_is_not_elected(tmp_path: Path) -> None:
-    """Else both would be the controller of one term."""
+def test_candidate_that_votes_for_another_node_is_not_elected(tmp_path: Path) -> None:
+    """Otherwise one term could have two leaders."""
     desk = Desk(tmp_path)
     desk.kept("1")
     desk.away = 60.0
@@ -192,7 +192,7 @@ def test_who_votes_for_another_while_its_own_votes_are_counted_is_not_elected(tm
     assert not asyncio.run(desk._wins(trial=False))
 
 
-def test_an_elected_node_lays_out_what_the_next_controller_needs(tmp_path: Path) -> None:
+def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
     async def elect(desk: Desk) -> None:
         running = asyncio.create_task(desk.run())
         await asyncio.sleep(0)
@@ -213,4 +213,4 @@ def test_an_elected_node_lays_out_what_the_next_controller_needs(tmp_path: Path)
     estate = json.loads((folder / ESTATE).read_text())
     assert (estate["seat"], estate["term"], tuple(estate["seats"])) == ("a", 2, SEATS)
     assert len((folder / ENTRIES).read_text().splitlines()) == 2
-    assert not desk.votes(term=9), "its ledger is the controller's now, and the copy is void"
+    assert not desk.votes(term=9), "the replica now belongs to the controller"

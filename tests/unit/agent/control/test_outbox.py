@@ -1,4 +1,4 @@
-"""What waits for the controller is bounded, and what matters stays."""
+"""The outbox is bounded and never drops critical events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def drained(outbox: Outbox) -> list[Event]:
     return found
 
 
-def test_a_newer_progress_takes_in_the_older_one() -> None:
+def test_progress_reports_are_merged() -> None:
     outbox = Outbox()
     outbox.put(progress(3, 7))
     for step in range(1000):
@@ -31,14 +31,14 @@ def test_a_newer_progress_takes_in_the_older_one() -> None:
     assert asyncio.run(drained(outbox)) == [newest]
 
 
-def test_progress_of_an_older_generation_is_not_mixed_in() -> None:
+def test_progress_of_an_older_generation_is_not_merged() -> None:
     outbox = Outbox()
     outbox.put(progress(9, 7))
     outbox.put(progress(4, 0, generation=1))
     assert asyncio.run(drained(outbox)) == [progress(4, 0, generation=1)]
 
 
-def test_exits_and_complaints_stay_when_the_box_is_full() -> None:
+def test_full_outbox_keeps_exits_and_failure_reports() -> None:
     outbox = Outbox(limit=4)
     exits = [WorkerExited(worker=w, status=1) for w in range(5)]
     complaint = FailureReported(worker=1, generation=0, reason="gone")
@@ -50,21 +50,21 @@ def test_exits_and_complaints_stay_when_the_box_is_full() -> None:
     assert asyncio.run(drained(outbox)) == [complaint, *exits]
 
 
-def test_an_event_stays_until_it_was_sent() -> None:
+def test_event_stays_queued_until_sent() -> None:
     async def story() -> None:
         outbox = Outbox()
         waiting = asyncio.create_task(outbox.first())
         await asyncio.sleep(0)
         outbox.put(progress(1))
         ticket, _ = await asyncio.wait_for(waiting, 5)
-        outbox.put(progress(2))  # replaced while it was being sent: the newer one is still to come
+        outbox.put(progress(2))  # replaces the report in flight and must still be sent
         outbox.done(ticket)
         assert await drained(outbox) == [progress(2)]
 
     asyncio.run(story())
 
 
-def test_workers_that_return_together_are_told_as_one_and_nothing_else_waits_for_them() -> None:
+def test_matching_events_are_batched_without_delaying_others() -> None:
     async def story() -> None:
         outbox = Outbox()
         back = [Resumed(worker=worker, generation=1, step=4) for worker in range(3)]
@@ -73,7 +73,7 @@ def test_workers_that_return_together_are_told_as_one_and_nothing_else_waits_for
         await asyncio.sleep(0)
         outbox.put(back[1])
         ended = WorkerExited(worker=9, status=-9)
-        outbox.put(ended)  # ends the wait of a minute at once
+        outbox.put(ended)  # ends the 60 s batching window immediately
         outbox.put(back[2])
         tickets, event = await asyncio.wait_for(others, 20)
         assert event == NodeResumed(node="a", generation=1, steps={0: 4, 1: 4})

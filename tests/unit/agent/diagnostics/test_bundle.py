@@ -1,4 +1,4 @@
-"""An archive of evidence: bounded, whole names only, nothing executed or written outside when it is read."""
+"""Diagnostics archives are size-limited and safe to unpack."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def run_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_nodes_part_holds_its_files_and_the_dead_workers_folder_and_no_link(run_dir: Path) -> None:
+def test_node_archive_includes_worker_directories_but_no_symlinks(run_dir: Path) -> None:
     files = {name: data for name, data, _ in bundle.unpack_node(bundle.pack_node(run_dir, 3, "node-a"))}
     assert set(files) == {"node.json", "worker-1/stacks.txt", "worker-1-1/summary.json"}
     assert files["worker-1/stacks.txt"] == b"stacks"
 
 
-def test_what_a_node_does_not_have_is_said(run_dir: Path) -> None:
-    with pytest.raises(FileNotFoundError, match="no evidence about incident 9"):
+def test_unknown_incident_raises(run_dir: Path) -> None:
+    with pytest.raises(FileNotFoundError, match="no diagnostics for incident 9"):
         bundle.pack_node(run_dir, 9, "node-a")
 
 
-def test_sizes_are_bounded_and_what_is_left_out_is_named(
+def test_archive_is_size_limited_and_lists_omitted_files(
     run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundle, "MAX_FILE_BYTES", 100)
@@ -51,7 +51,7 @@ def test_sizes_are_bounded_and_what_is_left_out_is_named(
     assert "4.txt" in files["LEFT_OUT.txt"].decode()
 
 
-def test_a_hostile_archive_is_read_without_harm() -> None:
+def test_unsafe_archive_entries_are_skipped() -> None:
     hostile = io.BytesIO()
     with tarfile.open(fileobj=hostile, mode="w:gz") as tar:
         for name in ("../escape", "/etc/passwd", "a/../../b", "good.txt", ".hidden"):
@@ -64,7 +64,7 @@ def test_a_hostile_archive_is_read_without_harm() -> None:
     assert [name for name, _, _ in bundle.unpack_node(hostile.getvalue())] == ["good.txt"]
 
 
-def test_a_bundle_begins_with_its_summary(tmp_path: Path) -> None:
+def test_bundle_starts_with_the_summary(tmp_path: Path) -> None:
     out = tmp_path / "b.tar.gz"
     left = bundle.write_bundle(out, "incident-3", "what happened\n", {"number": 3}, [("a/x.txt", b"x", 5.0)])
     assert left == []

@@ -1,4 +1,4 @@
-"""What a machine says of its devices and its kernel at a failure, from a tool that answers, fails, hangs or is not there."""
+"""Host diagnostics: nvidia-smi, the kernel log and the host snapshot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keepstep.agent.diagnostics import host_dump
 def devices(
     folder: Path, monkeypatch: pytest.MonkeyPatch, script: str, deadline_s: float = 10.0
 ) -> tuple[str, str]:
-    """With this `nvidia-smi` in front of the path."""
+    """Read the devices with `script` standing in for `nvidia-smi`."""
     tool = folder / "nvidia-smi"
     tool.write_text(f"#!/bin/sh\n{script}\n")
     tool.chmod(0o755)
@@ -22,37 +22,39 @@ def devices(
     return asyncio.run(host_dump.devices(deadline_s))
 
 
-def test_what_the_tool_says_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nvidia_smi_output_is_returned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text, source = devices(tmp_path, monkeypatch, 'echo "asked $1"; echo "GPU Current Temp : 71 C"')
     assert text == "asked -q\nGPU Current Temp : 71 C\n" and source == "nvidia-smi -q"
 
 
-def test_a_tool_that_fails_is_quoted_with_its_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lost GPU is told on stderr, and that is the evidence."""
+def test_nvidia_smi_failure_includes_stderr_and_exit_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """nvidia-smi reports a lost GPU on stderr."""
     text, source = devices(tmp_path, monkeypatch, 'echo "Unable to determine the device handle" >&2; exit 15')
     assert "Unable to determine the device handle" in text and source == "nvidia-smi failed (15)"
 
 
-def test_a_tool_that_hangs_is_ended_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it does when the driver does."""
+def test_hung_nvidia_smi_is_killed_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """nvidia-smi hangs when the driver does."""
     started_s = time.monotonic()
     text, source = devices(tmp_path, monkeypatch, f"echo $$ > {tmp_path}/pid; exec sleep 60", deadline_s=0.5)
-    assert text == "" and source == "nvidia-smi did not answer within 0.5 s"
+    assert text == "" and source == "nvidia-smi timed out after 0.5 s"
     assert time.monotonic() - started_s < 20
-    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists(), "nothing of it is left"
+    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists(), "the process is still running"
 
 
-def test_a_flood_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nvidia_smi_output_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text, _ = devices(tmp_path, monkeypatch, "head -c 2000000 /dev/zero | tr '\\0' x")
     assert len(text) == host_dump.MAX_DEVICE_BYTES
 
 
-def test_a_machine_without_the_tool_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_nvidia_smi_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert asyncio.run(host_dump.devices(1.0)) == ("", "no nvidia-smi: no device readings")
 
 
-def test_only_kernel_lines_of_the_time_in_question_are_notable() -> None:
+def test_old_and_undated_kernel_lines_are_not_notable() -> None:
     def at(age_s: float, text: str) -> str:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(1e9 - age_s)) + f" {text}"
 

@@ -1,4 +1,4 @@
-"""Secrets never reach the evidence; stacks tell where the script's main thread was."""
+"""Redaction of secrets from diagnostics."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Thread 9 (idle): "Thread-1"
 @pytest.mark.parametrize(
     "name", ["KEEPSTEP_TOKEN", "WANDB_API_KEY", "AWS_SECRET_ACCESS_KEY", "DB_PASSWORD", "HF_PAT"]
 )
-def test_what_variables_with_telling_names_hold_is_hidden(name: str) -> None:
+def test_values_of_secret_variables_are_redacted(name: str) -> None:
     redactor = Redactor("the-job-s-token")
     redactor.learn({name: "q8w7e6r5", "PATH": "/usr/bin", "EPOCHS": "100000000", "PWD": "/usr/bin"})
     cleaned = redactor.clean(b"x q8w7e6r5 /usr/bin 100000000 the-job-s-token y")
@@ -49,22 +49,22 @@ def test_what_variables_with_telling_names_hold_is_hidden(name: str) -> None:
         ('{"password": "abcdef123456"}', "abcdef123456"),
     ],
 )
-def test_secrets_are_told_by_their_shape_as_well(text: str, hidden: str) -> None:
+def test_secrets_are_redacted_by_pattern(text: str, hidden: str) -> None:
     assert hidden not in Redactor().clean_text(text)
 
 
-def test_ordinary_lines_stay_as_they_are() -> None:
+def test_ordinary_lines_are_unchanged() -> None:
     for line in ("step 12 loss 0.4312", "tokens: 1234567890", "token count 1234567", "key error: 'lost key'"):
         assert Redactor().clean_text(line) == line
 
 
-def test_the_scripts_own_frame_is_named_not_the_librarys() -> None:
+def test_main_thread_prefers_the_scripts_frame_to_library_frames() -> None:
     assert stacks.main_thread(DUMPED) == "data.py:41 in load"
     assert stacks.main_thread(SPIED) in ("data.py:41 in load", "threading.py:331 in wait")
     assert stacks.main_thread("") == "" and stacks.main_thread("rubbish\n  File") == ""
 
 
-def test_kernel_lines_about_hardware_are_picked_out_when_they_are_recent() -> None:
+def test_recent_hardware_errors_in_kernel_records_are_notable() -> None:
     xid = "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus"
     records = [(1.0, "Out of memory: Killed"), (5000.0, xid), (5001.0, "usb 1-1: new device")]
     lines = [
@@ -74,18 +74,18 @@ def test_kernel_lines_about_hardware_are_picked_out_when_they_are_recent() -> No
     assert len(host_dump.notable(lines)) == 2
 
 
-def test_the_host_tells_of_itself_whatever_is_missing() -> None:
+def test_host_snapshot_includes_total_memory() -> None:
     assert host_dump.host()["memory"]["MemTotal"].endswith("kB")
 
 
-def test_the_kernels_newest_lines_are_told() -> None:
-    mark = f"a test of keepstep's evidence, {os.getpid()}"
+def test_kernel_lines_include_the_latest_message() -> None:
+    mark = f"a test of keepstep's diagnostics, {os.getpid()}"
     try:
         with open("/dev/kmsg", "wb", buffering=0) as ring:
             ring.write(f"{mark}\n".encode())
     except OSError as error:
         lines, why = host_dump.kernel_lines()
         assert lines or why
-        pytest.skip(f"this kernel's log may not be written: {error}")
+        pytest.skip(f"cannot write to the kernel log: {error}")
     lines, _ = host_dump.kernel_lines()
     assert any(line.endswith(mark) for line in lines[-20:])

@@ -1,4 +1,4 @@
-"""Lines on the console: whole, prefixed, of the right workers; the files hold everything anyway."""
+"""The console prints complete, prefixed lines from the selected workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keepstep.errors import UsageError
 
 
 class Screen:
-    """A console, and the logs that it follows."""
+    """A console with the log files that it follows."""
 
     def __init__(self, run_dir: Path, tee: str = "0", redirects: str = "0") -> None:
         self.lines: list[ConsoleLine] = []
@@ -42,7 +42,7 @@ def screen(tmp_path: Path) -> Screen:
     return Screen(tmp_path)
 
 
-def test_rank_0_and_everybodys_stderr_are_shown_with_their_prefix(screen: Screen) -> None:
+def test_rank_0_stdout_and_all_stderr_are_shown_with_a_prefix(screen: Screen) -> None:
     screen.member(7, 0, 1)
     screen.member(8, 2, 1)
     screen.write(7, "loss 0.5\n")
@@ -77,12 +77,12 @@ def test_tee_and_redirects_choose_streams_per_slot(
 
 
 @pytest.mark.parametrize("text", ["4", "-1", "x", "", "0:1,0:2", "0:9", "0:1:2", "a:1"])
-def test_streams_that_cannot_be_read_are_refused_by_name(text: str) -> None:
+def test_invalid_stream_mask_error_names_the_option(text: str) -> None:
     with pytest.raises(UsageError, match="--tee"):
         parse_streams(text, "--tee")
 
 
-def test_a_partial_line_waits_for_its_end_and_two_writers_do_not_hurt(screen: Screen) -> None:
+def test_partial_line_is_held_until_complete_or_exit(screen: Screen) -> None:
     screen.member(0, 0)
     screen.write(0, "one, ")
     assert screen.shown() == []
@@ -93,7 +93,7 @@ def test_a_partial_line_waits_for_its_end_and_two_writers_do_not_hurt(screen: Sc
     assert screen.shown() == ["[rank 0 | worker 0 | gen 0] four"]
 
 
-def test_a_line_of_a_megabyte_is_shown_whole_and_an_endless_one_in_pieces(screen: Screen) -> None:
+def test_long_line_is_shown_whole_and_an_overlong_one_is_split(screen: Screen) -> None:
     screen.member(0, 0)
     screen.write(0, "x" * 1_000_000 + "\n")
     assert [len(text) for text in screen.shown()] == [1_000_000 + len("[rank 0 | worker 0 | gen 0] ")]
@@ -101,14 +101,12 @@ def test_a_line_of_a_megabyte_is_shown_whole_and_an_endless_one_in_pieces(screen
     assert [text.count("y") for text in screen.shown()] == [module.MAX_LINE_BYTES]
 
 
-def test_output_that_outruns_the_console_is_left_out_there_and_said(
-    screen: Screen, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_excess_backlog_is_skipped_with_a_notice(screen: Screen, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BACKLOG_BYTES", 10)
     screen.member(0, 0)
     screen.write(0, "a" * 50 + "\nlast line\n")
     said, last = (text.split("] ")[1] for text in screen.shown())
-    assert said.startswith("... 51 bytes left out here, see ") and last == "last line"
+    assert said.startswith("... 51 bytes skipped, see ") and last == "last line"
 
 
 @pytest.mark.parametrize(
@@ -120,21 +118,21 @@ def test_output_that_outruns_the_console_is_left_out_there_and_said(
         ("déjà \x1b[31mred\x1b[0m".encode(), "déjà \x1b[31mred\x1b[0m"),
     ],
 )
-def test_any_bytes_become_one_line(line: bytes, text: str) -> None:
+def test_arbitrary_bytes_are_rendered_as_one_line(line: bytes, text: str) -> None:
     assert readable(line) == text
 
 
-def test_a_progress_bar_is_shown_before_its_line_ends(screen: Screen) -> None:
+def test_progress_bar_is_shown_before_its_line_ends(screen: Screen) -> None:
     screen.member(0, 0)
     screen.write(0, " 1%\r 2%\r 3%")
     assert screen.shown() == ["[rank 0 | worker 0 | gen 0]  2%"]
     screen.write(0, "\r 4%\r 5%")
-    assert screen.shown() == []  # not more often than once a second
+    assert screen.shown() == []  # at most once per second
     screen.write(0, "\r100%\n")
     assert screen.shown() == ["[rank 0 | worker 0 | gen 0] 100%"]
 
 
-def test_what_a_spare_prints_while_rehearsing_stays_in_its_own_log(screen: Screen) -> None:
+def test_spare_warm_up_output_is_hidden(screen: Screen) -> None:
     screen.console.follow(3, 3)
     screen.write(3, "starting\n", "stderr")
     screen.console.hide(3)
@@ -146,7 +144,7 @@ def test_what_a_spare_prints_while_rehearsing_stays_in_its_own_log(screen: Scree
     assert screen.shown() == ["[rank 0 | worker 3 | gen 1] now it counts"]
 
 
-def test_the_start_of_a_first_member_is_shown_once_it_has_its_rank(screen: Screen) -> None:
+def test_startup_output_is_shown_once_the_rank_is_known(screen: Screen) -> None:
     screen.console.follow(0, 0)
     screen.write(0, "import warning\n", "stderr")
     assert screen.shown() == []
@@ -154,14 +152,14 @@ def test_the_start_of_a_first_member_is_shown_once_it_has_its_rank(screen: Scree
     assert screen.shown() == ["[rank 1 | worker 0 | gen 0] import warning"]
 
 
-def test_a_script_that_dies_before_init_shows_why(screen: Screen) -> None:
+def test_output_is_shown_when_a_script_fails_before_init(screen: Screen) -> None:
     screen.console.follow(0, 0)
     screen.write(0, "ModuleNotFoundError: nope", "stderr")
     screen.console.ended(0, failed=True)
     assert screen.shown() == ["[worker 0] ModuleNotFoundError: nope"]
 
 
-def test_a_script_that_never_comes_to_init_does_not_stay_mute(
+def test_held_output_is_shown_if_init_is_never_called(
     screen: Screen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "HOLD_LIMIT_S", 0.0)
@@ -172,7 +170,7 @@ def test_a_script_that_never_comes_to_init_does_not_stay_mute(
     assert screen.shown() == ["[worker 0] alone"]
 
 
-def test_lines_belong_to_the_generation_in_which_they_were_written(screen: Screen) -> None:
+def test_lines_keep_the_generation_in_which_they_were_written(screen: Screen) -> None:
     screen.member(0, 0)
     screen.write(0, "before\n")
     screen.console.promoted(0, 0, 1, fresh=False)
@@ -180,7 +178,7 @@ def test_lines_belong_to_the_generation_in_which_they_were_written(screen: Scree
     assert screen.shown() == ["[rank 0 | worker 0 | gen 0] before", "[rank 0 | worker 0 | gen 1] after"]
 
 
-def test_a_fenced_worker_falls_silent_after_its_last_line(screen: Screen) -> None:
+def test_fenced_worker_is_flushed_and_then_hidden(screen: Screen) -> None:
     screen.member(0, 0)
     screen.write(0, "last words")
     screen.console.hide(0)
@@ -189,7 +187,7 @@ def test_a_fenced_worker_falls_silent_after_its_last_line(screen: Screen) -> Non
     assert screen.shown() == ["[rank 0 | worker 0 | gen 0] last words"]
 
 
-def test_a_log_that_does_not_exist_is_no_error(screen: Screen) -> None:
+def test_missing_log_file_is_ignored(screen: Screen) -> None:
     screen.member(0, 0)
     assert screen.shown() == []
     screen.console.ended(0, failed=True)
@@ -201,14 +199,14 @@ def fields(line: ConsoleLine) -> tuple[Any, ...]:
     return line.stream, line.worker, line.rank, line.generation
 
 
-def test_a_line_says_where_it_comes_from(screen: Screen) -> None:
+def test_console_line_carries_stream_worker_rank_and_generation(screen: Screen) -> None:
     screen.member(4, 0, 2)
     screen.write(4, "x\n", "stderr")
     screen.console.turn()
     assert [fields(line) for line in screen.lines] == [("stderr", 4, 0, 2)]
 
 
-def test_a_reader_that_has_gone_stops_nothing(tmp_path: Path) -> None:
+def test_broken_pipe_does_not_stop_the_console(tmp_path: Path) -> None:
     def broken(line: ConsoleLine) -> None:
         raise BrokenPipeError
 

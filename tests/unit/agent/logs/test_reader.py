@@ -1,4 +1,4 @@
-"""Logs as one story: by time over all workers, by rank across those that played it, a bounded batch at a time."""
+"""Reading logs in bounded batches, merged by time and filtered by rank."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.disks import tiny_disk
 
 
 class Story:
-    """Workers that write, and an agent that follows; the clock moves by itself, 1 s a turn."""
+    """Simulates workers writing logs and an agent indexing them. The clock advances 1 s per poll."""
 
     def __init__(self, run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.run_dir = run_dir
@@ -73,7 +73,7 @@ def story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     return made
 
 
-def test_lines_of_all_workers_come_in_the_order_of_time(story: Story) -> None:
+def test_lines_of_all_workers_are_merged_by_time(story: Story) -> None:
     lines = read_batch(story.run_dir, Query(), {}).lines
     output = [line.text for line in lines if not line.note]
     assert output == [
@@ -91,26 +91,26 @@ def test_lines_of_all_workers_come_in_the_order_of_time(story: Story) -> None:
     assert (spare.worker, spare.rank, spare.node) == (2, None, "node-a")
 
 
-def test_a_ranks_log_goes_on_with_its_next_player_and_says_so(story: Story) -> None:
+def test_rank_log_continues_with_the_replacement_and_notes_the_change(story: Story) -> None:
     assert story.read(rank=1) == [
         "one starts",
-        "worker 1 on node-a plays rank 1 from generation 0 on",
+        "worker 1 on node-a runs rank 1 from generation 0",
         "one at step 1",
         "one at step 2",
         "worker 1 on node-a ended: SIGKILL",
-        "worker 2 on node-a plays rank 1 from generation 1 on",
+        "worker 2 on node-a runs rank 1 from generation 1",
         "two at step 2",
     ]
 
 
-def test_since_leaves_out_what_is_older(story: Story) -> None:
+def test_since_omits_older_lines(story: Story) -> None:
     lines = read_batch(story.run_dir, Query(), {}).lines
     since_ns = next(line.time_ns for line in lines if line.text == "one at step 2")
     assert story.read(since_ns=since_ns)[0] == "one at step 2"
     assert story.read(since_ns=story.now_ns + 10**9) == []
 
 
-def test_whoever_follows_gets_each_line_once_and_no_half_one(story: Story) -> None:
+def test_following_returns_each_complete_line_once(story: Story) -> None:
     batch = read_batch(story.run_dir, Query(whole=True), {})
     assert read_batch(story.run_dir, Query(whole=True), batch.cursors).lines == []
     story.write(0, "half")
@@ -122,7 +122,7 @@ def test_whoever_follows_gets_each_line_once_and_no_half_one(story: Story) -> No
     assert read_batch(story.run_dir, Query(whole=True), batch.cursors).lines == []
 
 
-def test_following_a_rank_tells_a_change_once(story: Story) -> None:
+def test_following_a_rank_reports_each_change_once(story: Story) -> None:
     batch = read_batch(story.run_dir, Query(rank=1, whole=True), {})
     story.end(2, "exit code 1")
     story.start(3)
@@ -131,15 +131,13 @@ def test_following_a_rank_tells_a_change_once(story: Story) -> None:
     batch = read_batch(story.run_dir, Query(rank=1, whole=True), batch.cursors)
     assert [line.text for line in batch.lines] == [
         "worker 2 on node-a ended: exit code 1",
-        "worker 3 on node-a plays rank 1 from generation 2 on",
+        "worker 3 on node-a runs rank 1 from generation 2",
         "three at step 3",
     ]
     assert read_batch(story.run_dir, Query(rank=1, whole=True), batch.cursors).lines == []
 
 
-def test_many_lines_come_in_bounded_batches_without_a_gap(
-    story: Story, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_batches_are_bounded_and_lose_no_lines(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "MAX_BATCH_LINES", 3)
     whole: list[str] = []
     cursors: dict[str, int] = {}
@@ -154,14 +152,14 @@ def test_many_lines_come_in_bounded_batches_without_a_gap(
     assert whole == story.read()
 
 
-def test_a_log_without_times_or_roles_is_still_shown(tmp_path: Path) -> None:
+def test_log_without_index_files_is_readable(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "worker-4.stdout").write_bytes(b"an old run\n\xff no text\n")
     lines = read_batch(tmp_path, Query(), {}).lines
     assert [line.text for line in lines] == ["an old run", "\\xff no text"]
 
 
-def test_an_agent_that_comes_back_goes_on_where_it_was(story: Story) -> None:
+def test_restarted_agent_continues_the_index(story: Story) -> None:
     again = LogTimes("node-a", story.run_dir, lambda: list(story.living.items()))
     before = [line.text for line in read_batch(story.run_dir, Query(), {}).lines]
     story.now_ns += 10**9
@@ -169,7 +167,7 @@ def test_an_agent_that_comes_back_goes_on_where_it_was(story: Story) -> None:
     assert [line.text for line in read_batch(story.run_dir, Query(), {}).lines] == before
 
 
-def test_what_was_written_while_the_agent_was_away_has_the_time_of_its_return(story: Story) -> None:
+def test_output_during_agent_downtime_gets_the_restart_time(story: Story) -> None:
     again = LogTimes("node-a", story.run_dir, lambda: list(story.living.items()))
     with (story.run_dir / "logs" / "worker-0.stdout").open("a") as file:
         file.write("nobody looks\n")
@@ -181,14 +179,16 @@ def test_what_was_written_while_the_agent_was_away_has_the_time_of_its_return(st
     assert story.read(since_ns=returned_ns) == ["nobody looks", "goes on"]
 
 
-def test_a_full_disk_puts_off_times_and_ranks_and_spoils_none(
+def test_full_disk_delays_index_writes_without_corrupting_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tiny_disk(tmp_path / "tiny", "64k") as place:
         story = Story(place / "run", monkeypatch)
         story.start(0)
         roles = index.roles_path(story.run_dir, 0)
-        for number in range(170):  # then the page of its times has room for two words of the next three
+        for number in range(
+            170
+        ):  # leaves room in the index's disk block for two of the next entry's three words
             story.write(0, f"{number}\n")
             if roles.stat().st_size < 4096 - 130:
                 story.announce(number, 0)
@@ -201,7 +201,7 @@ def test_a_full_disk_puts_off_times_and_ranks_and_spoils_none(
         story.turn()
         for number in range(5):
             story.write(0, f"later {number}\n")
-        notes = ["worker 0 on node-a plays rank 1 from generation 200 on"]
+        notes = ["worker 0 on node-a runs rank 1 from generation 200"]
         later = [f"later {number}" for number in range(5)]
         assert story.read(rank=1) == [*notes, "while it is full", *later]
         for number in range(5):
@@ -209,7 +209,7 @@ def test_a_full_disk_puts_off_times_and_ranks_and_spoils_none(
         assert story.read(since_ns=1)[0] == "0"
 
 
-def test_files_that_a_full_disk_tore_in_earlier_versions_are_read_all_the_same(story: Story) -> None:
+def test_truncated_index_entries_from_earlier_versions_are_tolerated(story: Story) -> None:
     times = index.times_path(story.run_dir, 0, "stdout")
     for torn in (16, 8, 16):
         with times.open("ab") as file:
@@ -221,13 +221,13 @@ def test_files_that_a_full_disk_tore_in_earlier_versions_are_read_all_the_same(s
     story.announce(2, 2, 0)
     story.write(0, "as rank 1\n")
     lines = [line for line in read_batch(story.run_dir, Query(), {}).lines if not line.note]
-    assert len({line.time_ns for line in lines}) == len(lines) == 18, "each was written at another moment"
+    assert len({line.time_ns for line in lines}) == len(lines) == 18, "each line has a distinct timestamp"
     for line in lines:
         assert story.read(since_ns=line.time_ns)[0] == line.text
     assert story.read(rank=1)[-1] == "as rank 1"
 
 
-def test_the_last_lines_that_leave_a_node_are_few_and_whole_and_hold_no_secret(story: Story) -> None:
+def test_last_lines_are_bounded_complete_and_redacted(story: Story) -> None:
     story.start(3, 4, 5)
     for worker in (3, 4, 5):
         story.write(worker, f"without a rank: {worker}\n", "stderr")
@@ -245,12 +245,12 @@ def test_the_last_lines_that_leave_a_node_are_few_and_whole_and_hold_no_secret(s
     assert [text for text in told if "without a rank" in text] == ["without a rank: 5"]
     assert (
         "worker 1 on node-a ended: SIGKILL" in told
-        and "worker 2 on node-a plays rank 1 from generation 1 on" in told
+        and "worker 2 on node-a runs rank 1 from generation 1" in told
     )
     assert last_lines(story.run_dir, "node-b", Redactor()) == []
 
 
-def test_lines_travel_as_json() -> None:
+def test_line_round_trips_through_a_list() -> None:
     line = Line(5, 1, "stderr", "text", 2, 3, "n", False)
     assert Line.from_list(line.to_list()) == line
     with pytest.raises((ValueError, TypeError)):

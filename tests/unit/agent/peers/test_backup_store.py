@@ -1,4 +1,4 @@
-"""What an agent keeps for other nodes: three steps of each player, bounded, and dropped when it is of no use."""
+"""The backup store keeps three steps per worker, is bounded and drops obsolete records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def steps(kept: KeptRecords, rank: int = 0) -> list[tuple[int, int]]:
     return sorted((worker, record.step) for worker, _, record, _ in kept.of_rank(rank))
 
 
-def test_the_newest_three_steps_stay_with_both_their_records() -> None:
+def test_latest_three_steps_are_kept_with_both_kinds() -> None:
     kept = KeptRecords()
     for step in range(1, 8):
         assert kept.keep(5, sent(step))
@@ -35,26 +35,26 @@ def test_the_newest_three_steps_stay_with_both_their_records() -> None:
     assert kept.bytes == 600
 
 
-def test_a_namesake_is_replaced() -> None:
+def test_record_with_the_same_key_is_replaced() -> None:
     kept = KeptRecords()
     kept.keep(5, sent(1, size=100))
     kept.keep(5, sent(1, size=30))
     assert kept.bytes == 30 and len(kept.of_rank(0)) == 1
 
 
-def test_the_player_before_stays_until_its_successor_is_well_ahead() -> None:
+def test_predecessor_is_kept_until_the_replacement_is_two_steps_ahead() -> None:
     kept = KeptRecords()
     for step in (1, 2, 3):
         kept.keep(5, sent(step))
     kept.keep(9, sent(3, generation=1))
     kept.keep(9, sent(4, generation=1))
     assert {worker for worker, _ in steps(kept)} == {5, 9}
-    assert kept.of_rank(0)[0][0] == 9  # the newest player first
+    assert kept.of_rank(0)[0][0] == 9  # most recent worker first
     kept.keep(9, sent(5, generation=1))
     assert {worker for worker, _ in steps(kept)} == {9}
 
 
-def test_who_is_not_known_to_play_a_rank_yet_displaces_nobody_and_is_not_displaced() -> None:
+def test_unannounced_worker_neither_evicts_nor_is_superseded() -> None:
     known = {5: 0}
     kept = KeptRecords(limit_bytes=500, standing=lambda rank, worker, claimed: known.get(worker, -1))
     kept.keep(5, sent(3))
@@ -67,7 +67,7 @@ def test_who_is_not_known_to_play_a_rank_yet_displaces_nobody_and_is_not_displac
     assert kept.keep(9, sent(74, generation=1)) and steps(kept) == [(9, 70), (9, 74)]
 
 
-def test_what_every_rank_has_left_behind_is_dropped_and_the_rest_stays_through_any_generation() -> None:
+def test_only_records_before_the_published_step_are_dropped() -> None:
     kept = KeptRecords()
     kept.keep(5, sent(10))
     kept.keep(6, sent(4, rank=1))
@@ -76,7 +76,7 @@ def test_what_every_rank_has_left_behind_is_dropped_and_the_rest_stays_through_a
     assert kept.ranks == (0,)
 
 
-def test_a_fresh_world_forgets_the_old_one_but_not_who_heard_of_it_first() -> None:
+def test_full_restart_drops_old_records_but_keeps_early_new_ones() -> None:
     kept = KeptRecords()
     kept.keep(5, sent(10))
     kept.keep(8, sent(0, rank=1, generation=3))
@@ -86,7 +86,7 @@ def test_a_fresh_world_forgets_the_old_one_but_not_who_heard_of_it_first() -> No
     assert kept.bytes == 100
 
 
-def test_without_room_the_stale_goes_first_and_then_new_records_are_refused() -> None:
+def test_full_store_evicts_stale_records_before_rejecting_new_ones() -> None:
     kept = KeptRecords(limit_bytes=350)
     kept.keep(5, sent(1, rank=0))
     kept.keep(6, sent(50, rank=1))

@@ -1,4 +1,4 @@
-"""Which record a replacement gets, and why it gets none."""
+"""Selection of the state record for a replacement worker."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Kept:
         return found
 
     def send(self, worker: int, rank: int, kind: str, step: int, lineage: str, **fields: Any) -> None:
-        """A worker of another node hands a record over."""
+        """Store a backup from a worker on another node."""
         values = {"sequence": 1, "generation": self.known.generation or 0, "payload": b"sent"} | fields
         record = RecordSent(rank=rank, kind=kind, step=step, lineage=lineage, **values)
         assert self.kept.keep(worker, record)
@@ -56,7 +56,7 @@ def kept(tmp_path: Path) -> Iterator[Kept]:
         page.close()
 
 
-def test_the_newest_player_of_the_rank_is_asked_first(kept: Kept) -> None:
+def test_most_recent_workers_record_is_preferred(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.announce(1, 0, 2)
     kept.pages[1].write_record("start", 3, A, b"old")
@@ -64,16 +64,16 @@ def test_the_newest_player_of_the_rank_is_asked_first(kept: Kept) -> None:
     assert kept.find(1, A).data == b"new"
 
 
-def test_a_record_of_a_start_is_preferred_wherever_it_lies(kept: Kept) -> None:
+def test_start_record_is_preferred_to_a_commit_barrier_record(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.announce(1, 0, 2)
     kept.pages[1].write_record("start", 3, A, b"start")
     kept.pages[2].write_record("gate", 3, A, b"gate")
     found = kept.find(1, A)
-    assert found.data == b"start" and found.describe() == "start of step 3, kept by worker 1"
+    assert found.data == b"start" and found.describe() == "start of step 3, saved by worker 1"
 
 
-def test_another_ranks_record_or_lineage_is_never_given(kept: Kept) -> None:
+def test_record_of_another_rank_or_lineage_is_never_returned(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.pages[0].write_record("start", 3, A, b"rank 0")
     kept.pages[1].write_record("start", 3, B, b"other lineage")
@@ -82,7 +82,7 @@ def test_another_ranks_record_or_lineage_is_never_given(kept: Kept) -> None:
     assert kept.records.find(5, A) is None and kept.records.steps(5) == ()
 
 
-def test_a_fresh_world_does_not_see_the_records_of_the_one_before(kept: Kept) -> None:
+def test_full_restart_hides_earlier_records(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.pages[1].write_record("start", 0, "", b"first world")
     kept.send(1, 1, "start", 0, "")
@@ -91,18 +91,18 @@ def test_a_fresh_world_does_not_see_the_records_of_the_one_before(kept: Kept) ->
     assert kept.records.find(1, "") is None
 
 
-def test_what_another_nodes_worker_sent_is_found_beside_the_pages(kept: Kept) -> None:
+def test_backups_are_searched_along_with_segments(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.send(1, 1, "gate", 3, A, payload=b"kept")
     assert kept.find(1, A).data == b"kept" and not kept.find(1, A).final
     kept.send(1, 1, "gate", 4, B)
-    assert kept.find(1, A).final  # it went on to the next step: nothing about this one can be missing
+    assert kept.find(1, A).final  # a later step arrived, so this one is complete
     kept.pages[0].write_record("gate", 3, A, b"page of rank 0")
     kept.send(1, 1, "start", 3, A, payload=b"kept start")
     assert kept.find(1, A).data == b"kept start"
 
 
-def test_an_agent_that_is_behind_answers_nothing_about_a_newer_world(kept: Kept) -> None:
+def test_agent_that_missed_a_full_restart_returns_no_record(kept: Kept) -> None:
     kept.announce(0, 0, 1)
     kept.send(1, 1, "start", 0, "")
     ask = PeerFetch(what="record", rank=1, lineage="", fresh_since=0)

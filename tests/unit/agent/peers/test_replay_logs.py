@@ -1,4 +1,4 @@
-"""Journals on one node: the one with the first steps wins, wherever the other came from."""
+"""A replay log that includes the first steps takes precedence over one that does not."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerReplayLog
 
 
-def test_a_rank_that_is_only_rehearsed_here_may_have_its_whole_journal_later() -> None:
-    """A spare on this node began before that rank had made its first steps, and waits for them."""
+def test_setup_only_log_is_replaced_by_one_with_the_first_steps() -> None:
+    """A local spare began warming up before the rank took its first steps, and now waits for them."""
     journals = Journals("a", "token", Announcements())
     journals.adopt(0, b"setup", whole=False)
     asked = PeerFetch(what="journal", rank=0, lineage=WHOLE)

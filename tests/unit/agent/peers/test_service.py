@@ -1,4 +1,4 @@
-"""Agents among each other, over real sockets: who may speak, what is found where, who can be reached."""
+"""A cluster of peer services on loopback addresses, for tests with real sockets."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ A, B = "a" * 32, "b" * 32
 
 
 class Node:
-    """One agent's side between nodes, without workers' processes: its pages are made by hand."""
+    """One agent's peer service. It has no worker processes, so tests create the segments."""
 
     def __init__(self, name: str, host: str, folder: Path, tls: TlsFiles | None = None) -> None:
         self.name = name
@@ -81,7 +81,7 @@ class Node:
 
 
 async def open_connection(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """To be closed when the test's cluster is."""
+    """Open a connection that is closed with the test's cluster."""
     reader, writer = await asyncio.open_connection(*parse_address(address))
     OPENED.append(writer)
     return reader, writer
@@ -91,7 +91,7 @@ class Cluster(dict[str, Node]):
     """Nodes by name."""
 
     def announce(self, number: int, *ranks: int, lost: str = "", **fields: Any) -> None:
-        """To all: every node keeps for the one before it."""
+        """Announce a generation to all nodes. By default, each node is backed up on the next one."""
         names = [name for name in self if name != lost]
         keepers = fields.pop("keepers", dict(zip(names, names[1:] + names[:1], strict=True)))
         peers = {name: self[name].peers.address for name in self} | fields.pop("peers", {})
@@ -134,18 +134,20 @@ def run(
     asyncio.run(wrapped())
 
 
-def test_a_port_in_use_is_one_line(tmp_path: Path) -> None:
+def test_port_in_use_raises_a_clear_error(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         host, port = parse_address(nodes["a"].peers.address)
         second = peer_listener.PeerListener(host, TOKEN, "b", nodes["a"].peers, port=port)
-        with pytest.raises(UsageError, match=rf"cannot listen on {host}:{port} .* or another --peer-port$"):
+        with pytest.raises(
+            UsageError, match=rf"cannot listen on {host}:{port} .* or use another --peer-port$"
+        ):
             await second.open()
 
     run(tmp_path, story, "a")
 
 
 class Caller:
-    """A worker or agent of another node, with its hello said."""
+    """A remote worker or agent that has sent its hello."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, answer: Any) -> None:
         self.reader, self.writer, self.answer = reader, writer, answer
@@ -185,7 +187,7 @@ def record(step: int, lineage: str, payload: bytes, **fields: Any) -> RecordSent
 # ---- who may speak ------------------------------------------------------------------------------
 
 
-def test_a_listener_is_bound_to_its_address_only_and_says_it(tmp_path: Path) -> None:
+def test_listener_binds_only_the_advertised_address(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         host, port = parse_address(nodes["b"].peers.address)
         assert host == "127.0.0.3"
@@ -195,7 +197,7 @@ def test_a_listener_is_bound_to_its_address_only_and_says_it(tmp_path: Path) -> 
     run(tmp_path, story)
 
 
-def test_an_address_of_another_machine_is_refused_with_one_line(tmp_path: Path) -> None:
+def test_non_local_address_raises_a_clear_error(tmp_path: Path) -> None:
     async def story() -> None:
         with pytest.raises(UsageError, match=r"cannot listen on 192\.0\.2\.1 for other nodes"):
             await Node("x", "192.0.2.1", tmp_path).peers.open()
@@ -203,7 +205,7 @@ def test_an_address_of_another_machine_is_refused_with_one_line(tmp_path: Path) 
     asyncio.run(story())
 
 
-def test_a_stranger_is_cut_without_a_word_and_others_are_served(tmp_path: Path) -> None:
+def test_unauthenticated_clients_are_dropped_and_others_are_served(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         address = nodes["a"].peers.address
         assert (await Caller.connect(address, token="wrong")).answer is None
@@ -211,7 +213,7 @@ def test_a_stranger_is_cut_without_a_word_and_others_are_served(tmp_path: Path) 
             reader, writer = await open_connection(address)
             writer.write(junk)
             with contextlib.suppress(ConnectionError):
-                await asyncio.wait_for(reader.read(), 10)  # the banner, then the end
+                await asyncio.wait_for(reader.read(), 10)  # the banner, then EOF
             writer.close()
         friend = await Caller.connect(address)
         assert type(friend.answer).__name__ == "PeerWelcome" and friend.answer.node == "a"
@@ -219,7 +221,9 @@ def test_a_stranger_is_cut_without_a_word_and_others_are_served(tmp_path: Path) 
     run(tmp_path, story)
 
 
-def test_who_says_nothing_is_cut_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_without_a_hello_is_dropped_at_the_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(peer_listener, "HELLO_TIMEOUT_S", 0.1)
 
     async def story(nodes: Cluster) -> None:
@@ -233,7 +237,7 @@ def test_who_says_nothing_is_cut_at_the_deadline(tmp_path: Path, monkeypatch: py
     run(tmp_path, story)
 
 
-def test_there_are_only_so_many_strangers_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_connections_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_listener, "MAX_STRANGERS", 2)
 
     async def story(nodes: Cluster) -> None:
@@ -251,7 +255,7 @@ def test_there_are_only_so_many_strangers_at_once(tmp_path: Path, monkeypatch: p
                 break
             await asyncio.sleep(0.02)
         else:
-            raise AssertionError("the place of a stranger that left stays taken")
+            raise AssertionError("a closed connection still counts towards the limit")
 
     run(tmp_path, story)
 
@@ -259,13 +263,13 @@ def test_there_are_only_so_many_strangers_at_once(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"version": 1}, "speaks protocol 1"),
-        ({"to": "127.0.0.9:999"}, "somebody passes it on"),
-        ({"worker": 0}, "worker 0 has no place in generation 1"),
-        ({"worker": 0, "role": "store"}, "worker 0 has no place in generation 1"),
+        ({"version": 1}, "uses protocol 1"),
+        ({"to": "127.0.0.9:999"}, "the connection was relayed"),
+        ({"worker": 0}, "worker 0 is not a member of generation 1"),
+        ({"worker": 0, "role": "store"}, "worker 0 is not a member of generation 1"),
     ],
 )
-def test_a_peer_that_may_not_stay_is_told_why(tmp_path: Path, fields: Any, reason: str) -> None:
+def test_rejected_peer_receives_the_reason(tmp_path: Path, fields: Any, reason: str) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         nodes.announce(1, 2, 1)
@@ -276,7 +280,7 @@ def test_a_peer_that_may_not_stay_is_told_why(tmp_path: Path, fields: Any, reaso
     run(tmp_path, story)
 
 
-def test_a_fence_ends_the_connections_that_are_open(tmp_path: Path) -> None:
+def test_fencing_closes_open_connections(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         fenced, stays = [await Caller.connect(nodes["a"].peers.address, worker=n) for n in (0, 1)]
@@ -290,7 +294,7 @@ def test_a_fence_ends_the_connections_that_are_open(tmp_path: Path) -> None:
 # ---- what is done for others --------------------------------------------------------------------
 
 
-def test_the_store_serves_a_worker_of_another_node(tmp_path: Path) -> None:
+def test_store_serves_a_remote_worker(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(5, 0, 1)
         worker = await Caller.connect(nodes["a"].peers.address, role="store")
@@ -315,7 +319,7 @@ def test_the_store_serves_a_worker_of_another_node(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_records_are_acknowledged_and_a_lie_ends_the_connection(tmp_path: Path) -> None:
+def test_records_are_acknowledged_and_an_invalid_one_closes_the_connection(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         worker = await Caller.connect(nodes["a"].peers.address)
@@ -333,7 +337,7 @@ def test_records_are_acknowledged_and_a_lie_ends_the_connection(tmp_path: Path) 
     run(tmp_path, story)
 
 
-def test_a_worker_cannot_pass_its_records_off_as_those_of_another_rank(tmp_path: Path) -> None:
+def test_worker_cannot_send_records_for_another_rank(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         keeper = nodes["b"].peers
@@ -343,7 +347,7 @@ def test_a_worker_cannot_pass_its_records_off_as_those_of_another_rank(tmp_path:
         assert await liar.ask(pack_record(record(4, A, b"false", rank=0), b"")) is None
         liar = await Caller.connect(keeper.address, worker=1)
         assert await liar.ask(pack_record(record(4, A, b"x", generation=(1 << 32) - 1), b"")) is None
-        for kind in ("gate", "start"):  # by a worker that nobody has heard of, it may be the next player
+        for kind in ("gate", "start"):  # from an unannounced worker, which may be the rank's replacement
             unknown = await Caller.connect(keeper.address, worker=7)
             early = record(4, A, b"early", rank=0, generation=1, kind=kind)
             assert unpack_ack(await unknown.ask(pack_record(early, b"")) or b"")[1]
@@ -354,7 +358,7 @@ def test_a_worker_cannot_pass_its_records_off_as_those_of_another_rank(tmp_path:
     run(tmp_path, story)
 
 
-def test_over_tls_nothing_is_said_in_clear_and_nobody_is_heard_without_a_certificate(tmp_path: Path) -> None:
+def test_tls_encrypts_traffic_and_requires_a_client_certificate(tmp_path: Path) -> None:
     files, foreign = Authority(tmp_path / "ca").issue("node"), Authority(tmp_path / "other").issue("node")
 
     async def story(nodes: Cluster) -> None:
@@ -367,7 +371,7 @@ def test_over_tls_nothing_is_said_in_clear_and_nobody_is_heard_without_a_certifi
             with pytest.raises(CALL_FAILURES):
                 await call(address, question, token=TOKEN, node="x", timeout_s=0.5, tls=tls)
 
-        seen = bytearray()  # by whoever listens on the way from a to b
+        seen = bytearray()  # all bytes that pass through the relay
 
         async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.suppress(ConnectionError):
@@ -382,7 +386,7 @@ def test_over_tls_nothing_is_said_in_clear_and_nobody_is_heard_without_a_certifi
 
         async with await asyncio.start_server(between, "127.0.0.9", 0) as wire:
             host, port = wire.sockets[0].getsockname()
-            with pytest.raises(WireError, match="somebody passes it on"):
+            with pytest.raises(WireError, match="the connection was relayed"):
                 await call(f"{host}:{port}", question, token=TOKEN, node="x", timeout_s=5, tls=files.client())
         assert len(seen) > 1000 and auth.MAGIC not in seen and b"PeerHello" not in seen
 
@@ -390,7 +394,7 @@ def test_over_tls_nothing_is_said_in_clear_and_nobody_is_heard_without_a_certifi
 
 
 def bare_client(authority: str) -> ssl.SSLContext:
-    """Of somebody who trusts the authority and has no certificate of it."""
+    """Return a context that trusts the authority but has no client certificate."""
     context = ssl.create_default_context(cafile=authority)
     context.check_hostname = False
     return context
@@ -399,7 +403,7 @@ def bare_client(authority: str) -> ssl.SSLContext:
 # ---- what is asked of others --------------------------------------------------------------------
 
 
-def test_the_record_of_a_lost_node_comes_from_its_keeper(tmp_path: Path) -> None:
+def test_lost_nodes_record_is_fetched_from_its_backup_node(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         worker = await Caller.connect(nodes["c"].peers.address)  # of node b, rank 1
@@ -408,14 +412,14 @@ def test_the_record_of_a_lost_node_comes_from_its_keeper(tmp_path: Path) -> None
         await nodes["b"].peers.close()
         nodes.announce(1, 0, 2, lost="b")
         found = await nodes["a"].fetch(2, "record", 1, B)
-        assert (found.data, found.detail) == (b"gate of 5", "gate of step 5, kept by worker 1 on c")
+        assert (found.data, found.detail) == (b"gate of 5", "gate of step 5, saved by worker 1 on c")
         missing = await nodes["a"].fetch(2, "record", 1, "c" * 32)
-        assert missing.data is None and "kept are steps [4, 5] (no answer from b)" in missing.detail
+        assert missing.data is None and "stored steps are [4, 5] (no reply from b)" in missing.detail
 
     run(tmp_path, story)
 
 
-def test_a_record_of_a_start_wins_wherever_it_lies_and_then_the_newest_player(tmp_path: Path) -> None:
+def test_lookup_prefers_a_start_record_and_then_the_most_recent_worker(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
         nodes.announce(1, 0, 2)
@@ -431,9 +435,9 @@ def test_a_record_of_a_start_wins_wherever_it_lies_and_then_the_newest_player(tm
     run(tmp_path, story)
 
 
-def test_the_last_word_of_the_player_before_is_not_searched_any_further(tmp_path: Path) -> None:
+def test_lookup_stops_at_the_predecessors_final_record(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
-        with socket.socket() as mute:  # accepts and never says anything: a node that stands still
+        with socket.socket() as mute:  # accepts but never replies, like a stalled node
             mute.bind(("127.0.0.9", 0))
             mute.listen()
             standing = {"d": f"127.0.0.9:{mute.getsockname()[1]}"}
@@ -444,18 +448,18 @@ def test_the_last_word_of_the_player_before_is_not_searched_any_further(tmp_path
             assert (await nodes["a"].fetch(2, "record", 1, A)).data == b"page"
             assert time.monotonic() - started_s < lookup.DEADLINE_S
             missing = await nodes["a"].fetch(2, "record", 1, B)
-            assert missing.data is None and "no answer from d" in missing.detail
+            assert missing.data is None and "no reply from d" in missing.detail
 
     run(tmp_path, story)
 
 
-def test_a_journal_is_handed_to_the_keeper_and_to_the_next_one(tmp_path: Path) -> None:
+def test_replay_log_is_copied_to_each_new_backup_node(tmp_path: Path) -> None:
     async def until(condition: Callable[[], bool]) -> None:
         for _ in range(500):
             if condition():
                 return
             await asyncio.sleep(0.01)
-        raise AssertionError("it never came")
+        raise AssertionError("the replay log did not arrive")
 
     async def story(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1, keepers={"a": "b", "b": "a"})
@@ -475,7 +479,7 @@ def test_a_journal_is_handed_to_the_keeper_and_to_the_next_one(tmp_path: Path) -
     run(tmp_path, story)
 
 
-def test_a_question_fails_with_a_word_and_in_time(tmp_path: Path) -> None:
+def test_call_fails_for_a_wrong_token_or_address(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         address = nodes["a"].peers.address
         question = PeerFetch(what="record", rank=0)
@@ -491,8 +495,8 @@ def test_a_question_fails_with_a_word_and_in_time(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_a_probe_finds_a_machine_that_answers_again_while_it_is_asked_about() -> None:
-    """The first packet is lost, and the kernel would send it again after a second only."""
+def test_probe_retries_until_the_host_responds() -> None:
+    """The first packet is lost, and the kernel would retransmit it only after one second."""
 
     async def story() -> None:
         with socket.socket() as full:
@@ -508,7 +512,7 @@ def test_a_probe_finds_a_machine_that_answers_again_while_it_is_asked_about() ->
     asyncio.run(story())
 
 
-def test_a_probe_tells_reached_refused_and_silent_apart(tmp_path: Path) -> None:
+def test_probe_distinguishes_reached_refused_and_silent(tmp_path: Path) -> None:
     async def story(nodes: Cluster) -> None:
         address = nodes["a"].peers.address
         answers: asyncio.Queue[ProbeAnswered] = asyncio.Queue()
@@ -517,7 +521,7 @@ def test_a_probe_tells_reached_refused_and_silent_apart(tmp_path: Path) -> None:
         await nodes["a"].peers.close()
         assert await probe(address, 5) == "refused"
         assert await probe("", 5) == "silent"
-        with socket.socket() as full:  # a queue of waiting connections that is full: nobody answers
+        with socket.socket() as full:  # a full accept queue drops new connections silently
             full.bind(("127.0.0.9", 0))
             full.listen(0)
             where = full.getsockname()

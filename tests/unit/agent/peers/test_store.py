@@ -1,4 +1,4 @@
-"""The generation's store answers as torch's Store does, blocks without holding up others, and is bounded."""
+"""The generation store follows torch's Store, blocks per request and is bounded."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keepstep.wire.messages import StoreReply, StoreRequest
 
 
 class Client:
-    """Asks the store directly; `answers` are in the order of their coming."""
+    """Calls the store directly. `answers` holds the replies in order of arrival."""
 
     def __init__(self, store: GenerationStore) -> None:
         self.store = store
@@ -23,7 +23,7 @@ class Client:
         self._number = 0
 
     def ask(self, op: Any, *keys: str, **fields: Any) -> StoreReply | None:
-        """The reply, or None while the request waits."""
+        """Send a request and return the reply, or None if it blocks."""
         self._number += 1
         before = len(self.answers)
         request = StoreRequest(request=self._number, op=op, keys=keys, **fields)
@@ -39,7 +39,7 @@ def run(story: Callable[[Client], Awaitable[None]]) -> None:
     asyncio.run(wrapped())
 
 
-def test_what_was_set_is_there() -> None:
+def test_get_returns_the_values_that_were_set() -> None:
     async def story(c: Client) -> None:
         c.ask("set", "g0/a", value=b"\x00\xff")
         c.ask("set", "g0/b", value=b"")
@@ -51,7 +51,7 @@ def test_what_was_set_is_there() -> None:
     run(story)
 
 
-def test_a_get_waits_for_all_its_keys_and_others_are_served_meanwhile() -> None:
+def test_get_waits_for_all_keys_without_blocking_other_requests() -> None:
     async def story(c: Client) -> None:
         assert c.ask("get", "g0/a", "g0/b", timeout_s=5) is None
         assert c.ask("set", "g0/b", value=b"2").ok
@@ -63,7 +63,7 @@ def test_a_get_waits_for_all_its_keys_and_others_are_served_meanwhile() -> None:
     run(story)
 
 
-def test_a_wait_ends_at_its_deadline() -> None:
+def test_wait_times_out() -> None:
     async def story(c: Client) -> None:
         assert c.ask("wait", "g0/a", timeout_s=0.05) is None
         await asyncio.sleep(0.3)
@@ -74,7 +74,7 @@ def test_a_wait_ends_at_its_deadline() -> None:
     run(story)
 
 
-def test_a_closed_connection_leaves_no_wait_behind() -> None:
+def test_cancelled_request_leaves_no_pending_wait() -> None:
     async def story(c: Client) -> None:
         c.ask("get", "g0/a", "g0/b", timeout_s=50)
         assert c.give_up is not None
@@ -87,7 +87,7 @@ def test_a_closed_connection_leaves_no_wait_behind() -> None:
     run(story)
 
 
-def test_add_counts_in_decimal_text() -> None:
+def test_add_stores_decimal_text() -> None:
     async def story(c: Client) -> None:
         assert c.ask("add", "g0/n", amount=3).number == 3
         assert c.ask("add", "g0/n", amount=-5).number == -2
@@ -111,7 +111,7 @@ def test_compare_set_follows_torch() -> None:
     run(story)
 
 
-def test_keys_of_past_generations_are_dropped_and_their_waiters_told() -> None:
+def test_old_generations_are_dropped_and_their_requests_fail() -> None:
     async def story(c: Client) -> None:
         for generation in (1, 2, 3):
             c.ask("set", f"g{generation}/a", value=b"1")
@@ -151,7 +151,7 @@ def test_the_store_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("op", "keys"), [("set", ()), ("set", ("a", "b")), ("get", ()), ("check", ("",))])
-def test_requests_without_sense_are_refused(op: str, keys: tuple[str, ...]) -> None:
+def test_invalid_requests_are_rejected(op: str, keys: tuple[str, ...]) -> None:
     async def story(c: Client) -> None:
         reply = c.ask(op, *keys)
         assert reply is not None and not reply.ok and reply.detail

@@ -1,4 +1,4 @@
-"""What an agent of a large fleet tells of its sensors: news at once, the rest now and then."""
+"""In a large fleet, changed health readings are sent immediately and unchanged ones periodically."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FINE = SignalSeen(
 
 
 class Fleet:
-    """One agent of it, whose clock stands unless it is moved."""
+    """One agent's health filter with a manual clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, progress_s: float) -> None:
         self.now_s = 1000.0
@@ -42,26 +42,26 @@ class Fleet:
         return bool(self.told)
 
 
-def test_a_small_fleet_hears_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_fleet_sends_every_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = Fleet(monkeypatch, progress_s=0.25)
     assert all(fleet.tells() for _ in range(3))
 
 
-def test_a_large_one_hears_what_is_news_and_the_rest_once_in_its_turn(
+def test_large_fleet_sends_changes_immediately_and_repeats_periodically(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fleet = Fleet(monkeypatch, progress_s=5.0)
     assert fleet.tells() and not fleet.tells() and not fleet.tells(value=63.0)
     assert fleet.tells(value=70.0) and not fleet.tells(value=70.0)
     assert fleet.tells(severity="warn", value=91.0) and fleet.tells(severity="warn", value=91.0)
-    assert fleet.tells(value=80.0), "it is fine again"
+    assert fleet.tells(value=80.0), "a return to normal is a change"
     assert not fleet.tells(value=80.0)
     assert fleet.tells(device="gpu1")
     fleet.now_s += REPEATED_ONCE_IN * 5.0
     assert fleet.tells(value=80.0) and not fleet.tells(value=80.0)
 
 
-def test_events_and_risen_counters_are_always_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_and_counter_increases_are_always_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = Fleet(monkeypatch, progress_s=5.0)
     assert all(fleet.tells(kind="xid", code=13, value=None) for _ in range(3))
     errors = {"kind": "ecc_aggregate", "counter": True, "limit": None}
@@ -69,7 +69,7 @@ def test_events_and_risen_counters_are_always_news(monkeypatch: pytest.MonkeyPat
     assert fleet.tells(value=1001.0, **errors)
 
 
-def test_the_policys_own_limits_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readings_above_a_policy_threshold_are_always_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = Fleet(monkeypatch, progress_s=5.0)
     hot = Rule(name="mine", action=Act.ALERT, kind="temperature", above=75.0)
     fleet.news.judged_above = judged_above(Policy(rules=(hot, replace(hot, name="later", above=80.0))))

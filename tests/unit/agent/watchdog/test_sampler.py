@@ -1,7 +1,4 @@
-"""How often a node reports its workers' steps.
-
-What is read of a worker's processes, from real ones.
-"""
+"""Progress report intervals and CPU sampling of real processes."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from keepstep.agent.watchdog.sampler import FIRST_STEPS, LOOK_S, Pace, Vitals, k
 
 
 def reports_s(progress_s: float, until_s: float) -> list[float]:
-    """When a node reports that takes a step each second from second 100 on, and looks every LOOK_S."""
+    """Return the report times of a node that takes one step per second and polls every POLL_INTERVAL_S."""
     pace, times, told = Pace(), [], 0
     pace.progress_s = progress_s
     for look in range(round(until_s / LOOK_S)):
@@ -27,21 +24,21 @@ def reports_s(progress_s: float, until_s: float) -> list[float]:
     return times
 
 
-def test_few_nodes_tell_each_step_at_once() -> None:
+def test_small_fleet_reports_each_step_immediately() -> None:
     assert [round(at_s, 1) for at_s in reports_s(LOOK_S, 20)] == list(range(1, 20))
 
 
-def test_of_a_large_fleet_each_tells_the_first_steps_at_once_and_later_ones_when_no_other_does() -> None:
+def test_large_fleet_reports_first_steps_immediately_and_spreads_later_ones() -> None:
     fleet = [reports_s(5.0, 65) for _ in range(200)]
     for times in fleet:
         assert [round(at_s, 1) for at_s in times[:FIRST_STEPS]] == [1, 2, 3]
         assert len(times) == FIRST_STEPS + 12 or len(times) == FIRST_STEPS + 13
     in_a_second = [sum(int(at_s) == second for times in fleet for at_s in times) for second in range(10, 60)]
-    assert max(in_a_second) < 2 * 200 / 5, "they are spread"
+    assert max(in_a_second) < 2 * 200 / 5, "reports must be spread out"
 
 
 @pytest.mark.parametrize(("progress_s", "interval_s"), [(0.2, 2.0), (1.0, 6.0), (5.0, 30.0), (50.0, 60.0)])
-def test_how_long_steps_took_is_told_more_seldom_still_but_once_in_a_minute(
+def test_timing_interval_scales_with_the_progress_interval_up_to_a_minute(
     progress_s: float, interval_s: float
 ) -> None:
     vitals = Vitals(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
@@ -52,8 +49,8 @@ def test_how_long_steps_took_is_told_more_seldom_still_but_once_in_a_minute(
 BURN = "import time\nwhile time.process_time() < 0.3: pass"
 
 
-def test_of_a_worker_that_waits_the_work_of_its_children_is_seen_running_and_ended() -> None:
-    """A first child ends, a second one goes on; the worker itself only waits."""
+def test_cpu_time_includes_running_and_exited_children() -> None:
+    """The first child exits and the second keeps running, while the worker only waits."""
     script = f"""
 import subprocess, sys
 subprocess.run([sys.executable, "-c", {BURN!r}])

@@ -1,4 +1,4 @@
-"""What an agent tells of its ranks' own time in a step: windows that move on, and nothing before a clock has told."""
+"""Reports of the ranks' compute time per step."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from keepstep.core.events import ComputeTimed
 from keepstep.wire.shared_memory import Page
 
 
-def test_windows_of_a_young_worker_share_no_step_and_those_of_an_old_one_have_a_hundred(
+def test_window_grows_with_the_step_count_up_to_a_hundred(
     tmp_path: Path,
 ) -> None:
     with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
@@ -32,7 +32,7 @@ def test_windows_of_a_young_worker_share_no_step_and_those_of_an_old_one_have_a_
     )
 
 
-def test_spares_and_ranks_whose_gpu_has_not_told_yet_are_not_told_of(tmp_path: Path) -> None:
+def test_spares_and_ranks_without_gpu_timings_are_not_reported(tmp_path: Path) -> None:
     with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
         worker: Any = SimpleNamespace(number=5, slot=1, page=page)
         for _ in range(30):

@@ -1,4 +1,4 @@
-"""What may be removed as a leftover, and how an OOM kill is told from another."""
+"""Removal of stale directories and detection of OOM kills."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keepstep.trainer.data.loader_workers import keep_belongings
 
 @pytest.fixture
 def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Shared memory and sockets in a folder of the test's own."""
+    """Redirect the shared-memory and socket directories to a temporary one."""
     monkeypatch.setattr(cleanup, "SHARED_MEMORY", tmp_path)
     monkeypatch.setattr(cleanup, "SOCKETS", tmp_path)
     return tmp_path
@@ -55,8 +55,8 @@ def test_remove_stale_ignores_a_folder_that_vanishes_during_the_scan(
     assert not other.exists()
 
 
-def test_semaphores_of_spawned_loaders_go_with_the_pages_of_their_node(places: Path) -> None:
-    """Named as Python does it: a prefix, given by `keep_belongings`, and eight characters of chance."""
+def test_loader_semaphores_are_removed_with_their_nodes_segments(places: Path) -> None:
+    """Python names a semaphore with the prefix from `keep_belongings` and eight random characters."""
     pages = cleanup.make_page_dir("job-1", "node0")
     settings = multiprocessing.current_process()._config  # type: ignore[attr-defined]
     before = dict(settings)
@@ -74,7 +74,7 @@ def test_semaphores_of_spawned_loaders_go_with_the_pages_of_their_node(places: P
     assert not own.exists() and others.exists()
 
 
-def test_folders_of_a_dead_owner_are_removed_and_of_a_living_one_kept(places: Path) -> None:
+def test_directories_are_removed_only_after_their_owner_exits(places: Path) -> None:
     pages, socket = cleanup.make_page_dir("job-1", "node0"), cleanup.make_socket_dir()
     assert pages.stat().st_mode & 0o777 == socket.stat().st_mode & 0o777 == 0o700
     assert cleanup.remove_stale() == []
@@ -84,34 +84,34 @@ def test_folders_of_a_dead_owner_are_removed_and_of_a_living_one_kept(places: Pa
     assert list(places.iterdir()) == []
 
 
-def test_an_owner_of_another_pid_namespace_is_not_ours_to_judge(places: Path) -> None:
+def test_directory_owned_from_another_pid_namespace_is_kept(places: Path) -> None:
     pages = cleanup.make_page_dir("job-1", "node0")
     rewrite_owner(pages, pid=dead_pid(), namespace="pid:[1]")
     assert cleanup.remove_stale() == []
 
 
-def test_an_owner_file_that_says_nothing_keeps_its_folder(places: Path) -> None:
+def test_directory_with_an_empty_owner_file_is_kept(places: Path) -> None:
     pages = cleanup.make_page_dir("job-1", "node0")
     (pages / "owner").write_text("")
     assert cleanup.remove_stale() == []
 
 
-def test_a_reused_pid_is_not_taken_for_the_owner(places: Path) -> None:
+def test_reused_pid_is_not_mistaken_for_the_owner(places: Path) -> None:
     pages = cleanup.make_page_dir("job-1", "node0")
     pid, started, namespace = (pages / "owner").read_text().split()
-    (pages / "owner").write_text(f"{pid} {int(started) - 500} {namespace}")  # lives, but began later
+    (pages / "owner").write_text(f"{pid} {int(started) - 500} {namespace}")  # same PID, different start time
     assert cleanup.remove_stale() == [pages]
 
 
 @pytest.mark.parametrize("job", ["", "a/b", "../x", ".hidden", "x" * 65])
-def test_a_job_name_that_is_no_file_name_is_refused(places: Path, job: str) -> None:
+def test_invalid_job_name_is_rejected(places: Path, job: str) -> None:
     with pytest.raises(ValueError, match="job name"):
         cleanup.make_page_dir(job, "node0")
 
 
-def test_two_nodes_of_one_job_share_a_machine_without_removing_each_other(places: Path) -> None:
+def test_two_nodes_on_one_machine_keep_separate_directories(places: Path) -> None:
     first, second = (cleanup.make_page_dir("job-1", name) for name in ("a", "b"))
-    with pytest.raises(ValueError, match="has an agent for a on this machine already"):
+    with pytest.raises(ValueError, match="already has an agent for a on this machine"):
         cleanup.make_page_dir("job-1", "a")
     cleanup.remove(first)
     assert second.exists()
@@ -119,7 +119,7 @@ def test_two_nodes_of_one_job_share_a_machine_without_removing_each_other(places
     assert list(places.iterdir()) == []
 
 
-def test_an_oom_kill_is_told_by_the_cgroups_counter(tmp_path: Path) -> None:
+def test_oom_kill_is_detected_from_the_cgroup_counter(tmp_path: Path) -> None:
     counter = tmp_path / "memory.events"
     counter.write_text("low 0\noom 3\noom_kill 2\n")
     watch = OomWatch([counter, tmp_path / "missing"])

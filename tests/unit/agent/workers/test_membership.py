@@ -1,4 +1,4 @@
-"""Who hears what of a generation, and who is fenced."""
+"""Membership tracking: announcements, rank history and fencing."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ def announce(number: int, *ranks: int, **fields: Any) -> Announce:
     return Announce(generation=Generation(number=number, ranks=ranks, **fields), reason=f"reason {number}")
 
 
-def test_a_member_that_lost_its_place_is_fenced_for_good() -> None:
+def test_removed_member_is_fenced() -> None:
     known = Announcements()
     known.accept(announce(0, 0, 1))
     known.accept(announce(1, 0, 2))
     assert known.news_for(0) == known.newest == known.news_for(9)
-    assert known.news_for(1) == Fenced(reason="worker 1 has no place in generation 1: reason 1")
+    assert known.news_for(1) == Fenced(reason="worker 1 is not a member of generation 1: reason 1")
     assert known.fenced(9) is None
 
 
-def test_a_donor_is_a_member_and_a_planned_generation_fences_nobody_in_it() -> None:
+def test_donor_is_not_fenced_until_it_retires() -> None:
     known = Announcements()
     known.accept(announce(0, 0, 1))
     known.accept(announce(1, 0, 5, donors={1: 1}, planned=True))
@@ -33,19 +33,19 @@ def test_a_donor_is_a_member_and_a_planned_generation_fences_nobody_in_it() -> N
     assert known.fenced(1) is not None
 
 
-def test_who_played_a_rank_is_known_from_announcements_and_believed_only_of_those_that_were_missed() -> None:
+def test_claimed_generation_is_trusted_only_if_it_was_missed() -> None:
     known = Announcements()
     known.accept(announce(0, 0, 1))
     assert known.standing(0, 0, 0) == 0
     assert known.standing(0, 1, 0) == known.standing(0, 7, 0) == -1
-    assert known.standing(0, 7, 1) == -1, "it may be the next one to play that rank; or not"
+    assert known.standing(0, 7, 1) == -1, "generation 1 is not announced yet"
     known.accept(announce(3, 8, 1))
     assert known.standing(0, 8, 3) == 3
-    assert known.standing(0, 7, 1) == 1, "nobody has told this node who played in generation 1"
+    assert known.standing(0, 7, 1) == 1, "this node missed generation 1"
     assert known.standing(0, 7, 3) == known.standing(0, 7, 4) == -1
 
 
-def test_only_its_player_speaks_for_a_rank_and_the_players_before() -> None:
+def test_only_current_and_former_workers_may_report_for_a_rank() -> None:
     known = Announcements()
     known.accept(announce(0, 0, 1))
     known.accept(announce(1, 0, 5))
@@ -53,10 +53,10 @@ def test_only_its_player_speaks_for_a_rank_and_the_players_before() -> None:
     assert not known.speaks_for(5, 0) and not known.speaks_for(1, 0) and not known.speaks_for(9, 0)
     after = Announcements()
     after.load(known.to_state())
-    assert after.speaks_for(9, 0), "what an agent remembers may be older than its workers"
+    assert after.speaks_for(9, 0), "saved state may lag behind the workers"
 
 
-def test_an_older_announcement_changes_nothing_and_the_same_one_counts_again() -> None:
+def test_older_announcement_is_ignored_and_a_repeated_one_is_accepted() -> None:
     known = Announcements()
     assert known.accept(announce(4, 0, 1))
     assert not known.accept(announce(3, 0, 2))
@@ -64,7 +64,7 @@ def test_an_older_announcement_changes_nothing_and_the_same_one_counts_again() -
     assert known.generation == 4 and known.fenced(1) is None
 
 
-def test_players_of_a_rank_come_newest_first_and_a_fresh_world_forgets_them() -> None:
+def test_rank_history_is_newest_first_and_reset_by_a_full_restart() -> None:
     known = Announcements()
     known.accept(announce(0, 0, 1))
     known.accept(announce(1, 0, 2))
@@ -76,7 +76,7 @@ def test_players_of_a_rank_come_newest_first_and_a_fresh_world_forgets_them() ->
     assert known.players(1) == [5]
 
 
-def test_a_late_worker_is_told_all_that_it_missed() -> None:
+def test_late_worker_receives_all_missed_messages() -> None:
     known = Announcements()
     assert known.greetings(2) == []
     known.stand_by(StandBy(worker=2, rehearse_rank=1))
@@ -87,7 +87,7 @@ def test_a_late_worker_is_told_all_that_it_missed() -> None:
     assert known.greetings(2) == [known.newest, Release(workers=(2,))]
 
 
-def test_a_successor_knows_all_that_was_announced() -> None:
+def test_state_round_trips_through_json() -> None:
     known = Announcements()
     known.accept(announce(3, 0, 1, fresh=True))
     known.stand_by(StandBy(worker=2, rehearse_rank=1))
@@ -95,7 +95,7 @@ def test_a_successor_knows_all_that_was_announced() -> None:
     known.release(0)
     read = Announcements()
     read.load(json.loads(json.dumps(known.to_state())))
-    assert known.certain and not read.certain  # a memory may lag behind
+    assert known.certain and not read.certain  # saved state may be out of date
     read.certain = True
     assert vars(read) == vars(known)
     assert (read.fenced(1), read.players(1), read.fresh_since) == (known.fenced(1), [2, 1], 3)

@@ -1,4 +1,4 @@
-"""What a dead agent has left is found by its own node, run and token only, and only when it is dead."""
+"""An agent's state file is loaded only for the same node, run and token, and only after that agent exits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WORKER = {"number": 3, "slot": 1, "pid": 77, "started": 5, "alive": True}
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The page folder of an agent that has written its state."""
+    """Return the segment directory of an agent that has saved its state."""
     monkeypatch.setattr(cleanup, "SHARED_MEMORY", tmp_path)
     folder = cleanup.make_page_dir("job-1", "node[0]")
     described = {"workers": [WORKER], "announcements": Announcements().to_state(), "peer": ""}
@@ -35,7 +35,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_the_successor_finds_what_was_kept_and_nobody_else_does(folder: Path) -> None:
+def test_state_is_loaded_only_for_the_same_node_run_and_token(folder: Path) -> None:
     found = state_file.recall("node[0]", RUN_DIR, "secret")
     assert found is not None and found.page_dir == folder and found.socket.name == "agent.sock"
     assert found.spec.args == ("1",) and found.workers[0].number == 3
@@ -45,30 +45,30 @@ def test_the_successor_finds_what_was_kept_and_nobody_else_does(folder: Path) ->
     assert state_file.recall("node[0]", RUN_DIR, "another") is None
 
 
-def test_the_state_is_private_and_holds_no_token(folder: Path) -> None:
+def test_state_file_is_private_and_contains_no_token(folder: Path) -> None:
     file = folder / state_file.STATE_FILE
     assert file.stat().st_mode & 0o777 == 0o600 and "secret" not in file.read_text()
 
 
-def test_a_living_agent_is_named_and_left_alone(folder: Path) -> None:
+def test_running_agent_is_named_in_the_error(folder: Path) -> None:
     held = state_file.lock(folder)
     assert held is not None
-    with pytest.raises(UsageError, match=rf"is running already \(process {os.getpid()}\)"):
+    with pytest.raises(UsageError, match=rf"is already running \(process {os.getpid()}\)"):
         state_file.recall("node[0]", RUN_DIR, "secret")
     os.close(held)
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": 99}', '{"format": 1, "node": "node[0]"}'])
-def test_a_file_that_is_none_of_ours_is_passed_over(folder: Path, text: str) -> None:
+def test_unrecognized_file_is_ignored(folder: Path, text: str) -> None:
     (folder / state_file.STATE_FILE).write_text(text)
     assert state_file.recall("node[0]", RUN_DIR, "secret") is None
 
 
 @pytest.mark.parametrize("field", ["spec", "workers", "announcements", "socket"])
-def test_a_damaged_state_is_not_believed(folder: Path, field: str) -> None:
+def test_corrupt_state_is_ignored(folder: Path, field: str) -> None:
     file = folder / state_file.STATE_FILE
     file.write_text(json.dumps({**json.loads(file.read_text()), field: [{"no": "thing"}]}))
     assert state_file.recall("node[0]", RUN_DIR, "secret") is None
-    held = state_file.lock(folder)  # and nothing holds the lock
+    held = state_file.lock(folder)  # the lock was released
     assert held is not None
     os.close(held)
