@@ -14,29 +14,29 @@ import signal
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.client import AnotherProtocolError, ControllerConnection
-from keepstep.agent.control.failover import DeputyDesk
-from keepstep.agent.control.outbox import Said
+from keepstep.agent.control.client import ControllerConnection, ProtocolMismatchError
+from keepstep.agent.control.failover import RaftFollower
+from keepstep.agent.control.outbox import ResendBuffer
 from keepstep.agent.control.rpc import Questions
-from keepstep.agent.diagnostics.incident_dump import Witness
+from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
 from keepstep.agent.draining import Draining
-from keepstep.agent.logs.console import Shown
-from keepstep.agent.metrics import metrics_of
+from keepstep.agent.logs.console import ConsoleRouter
+from keepstep.agent.metrics import create_metrics_listener
 from keepstep.agent.peers.bandwidth import Measuring
 from keepstep.agent.peers.service import Peers
 from keepstep.agent.peers.store import GenerationStore
-from keepstep.agent.tasks import Tasks
-from keepstep.agent.watchdog.health import News, watch_health
-from keepstep.agent.watchdog.sampler import Vitals
-from keepstep.agent.watchdog.suspects import Suspects
+from keepstep.agent.tasks import TaskSet
+from keepstep.agent.watchdog.health import HealthFilter, watch_health
+from keepstep.agent.watchdog.sampler import Sampler
+from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.workers import cleanup, procfs
-from keepstep.agent.workers.adoption import Succession
-from keepstep.agent.workers.backfill import Fills
+from keepstep.agent.workers.adoption import Adoption
+from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Worker, Workers
-from keepstep.agent.workers.runtime_dirs import Folders
+from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.runtime_dirs import RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
-from keepstep.agent.workers.service import Desk
+from keepstep.agent.workers.service import WorkerService
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
@@ -56,10 +56,10 @@ from keepstep.wire.messages import (
 CANNOT_RUN_STATUS = 127  # same status as a shell
 SOCKET_NAME = "agent.sock"
 FLUSH_TIMEOUT_S = 2.0
-NOTES_TIMEOUT_S = 2.0
+DUMP_TIMEOUT_S = 2.0
 
 
-def _signal_named(name: str) -> signal.Signals:
+def _signal_by_name(name: str) -> signal.Signals:
     return signal.Signals.__members__.get(name, signal.SIGTERM)
 
 
@@ -68,23 +68,23 @@ class Agent:
 
     def __init__(self, config: AgentConfig) -> None:
         self._config = config
-        self._say = config.say or (lambda text, level: None)
+        self._notify = config.say or (lambda text, level: None)
         self._spec: JobSpec | None = None
-        self._folders = Folders()
-        self._tasks = Tasks()
+        self._dirs = RuntimeDirs()
+        self._tasks = TaskSet()
         self._stopping: asyncio.Task[None] | None = None
         self._detached = False
         self._leaving: str | None = None  # the reason for leaving, until it is sent to the controller
-        self._said = Said()
+        self._resend = ResendBuffer()
         self.ended: Stop | None = None  # the controller's message that ended the job
 
         run_dir = config.run_dir.absolute()
         self._announcements = Announcements()
-        self._shown = Shown(config, self._announcements)
+        self._console_router = ConsoleRouter(config, self._announcements)
         self.questions = Questions()
         Measuring(config.advertise, config.tls).answer(self.questions)
         self._store = GenerationStore()
-        self._workers = Workers(
+        self._workers = WorkerPool(
             node=config.node,
             token=config.token,
             run_dir=run_dir,
@@ -93,35 +93,37 @@ class Agent:
             cpus=config.cpus,
             tls=config.tls,
         )
-        self._witness = Witness(config, self._workers, self._announcements, self.questions)
+        self._diagnostics = IncidentDiagnostics(config, self._workers, self._announcements, self.questions)
         self._controller = ControllerConnection(
             config.controller_url,
             self._hello,
-            self._welcomed,
-            self._carry_out,
+            self._on_welcome,
+            self._execute,
             named=config.controller_named,
             tls=config.tls,
-            say=self._say,
-            patient=lambda: self._spec is not None,
+            say=self._notify,
+            has_job=lambda: self._spec is not None,
         )
         self._peers = Peers(
-            config, self._announcements, self._store, self._workers.page_of, self._workers.published
+            config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )
-        self._deputy = DeputyDesk(config, self._controller.away_s, self._controller.move)
-        self._deputy.serve(self.questions, self._peers)
-        self._desk = Desk(
+        self._follower = RaftFollower(config, self._controller.outage_s, self._controller.move)
+        self._follower.serve(self.questions, self._peers)
+        self._worker_service = WorkerService(
             config.advertise,
             self._workers,
             self._announcements,
             self._peers,
             send=self._report,
-            greeted=self._greeted,
+            on_hello=self._on_hello,
         )
-        self._succession = Succession(config, self._workers, self._announcements, self._peers)
-        self._fills = Fills(run_dir, self._controller.send)
+        self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
+        self._backfill = BackfillRunner(run_dir, self._controller.send)
         self.draining = Draining(self._workers, self._announcements, self._controller.send, self.leave)
-        self._suspects = Suspects(self._witness.evidence, self._workers.published, self._controller.send)
-        self._vitals = Vitals(
+        self._suspects = SuspectReporter(
+            self._diagnostics.worker_dumps, self._workers.published, self._controller.send
+        )
+        self._sampler = Sampler(
             self._workers,
             self._announcements,
             node=config.node,
@@ -129,7 +131,7 @@ class Agent:
             suspect=self._suspect,
             config=config.vitals,
         )
-        self._news = News(self._controller.send)
+        self._health_filter = HealthFilter(self._controller.send)
         self._socket: WorkerSocket | None = None
 
     @property
@@ -156,26 +158,28 @@ class Agent:
             UsageError: If the configuration cannot be used on this node.
         """
         try:
-            self._take_over()
+            self._adopt_previous()
             cleanup.remove_stale()
             self._config.run_dir.mkdir(parents=True, exist_ok=True)
-            path = self._folders.make_sockets() / SOCKET_NAME
-            self._socket = WorkerSocket(path, self._config.token, self._desk, self._store)
+            path = self._dirs.make_sockets() / SOCKET_NAME
+            self._socket = WorkerSocket(path, self._config.token, self._worker_service, self._store)
             await self._socket.open()
             await self._peers.open(self._controller.send)
-            self._succession.remember(at_once=True)  # save the peer address
+            self._adoption.save(immediately=True)  # save the peer address
             self._detached = False
             for work in (
-                self._converse(),
-                metrics_of(self._config, self._workers, self._announcements, self._controller).run(),
-                self._vitals.run(),
-                self._witness.log_times.run(),
-                watch_health(self._config.health, self._news.pass_on),
-                self._controller.miss(self._config.alone_s),
-                self._deputy.run(),
+                self._run_connection(),
+                create_metrics_listener(
+                    self._config, self._workers, self._announcements, self._controller
+                ).run(),
+                self._sampler.run(),
+                self._diagnostics.log_indexer.run(),
+                watch_health(self._config.health, self._health_filter.submit),
+                self._controller.fail_after_outage(self._config.max_outage_s),
+                self._follower.run(),
             ):
                 self._tasks.spawn(work)
-            await self._tasks.until_over()
+            await self._tasks.wait_ended()
         finally:
             await self._leave()
         self._tasks.raise_failure()
@@ -188,45 +192,45 @@ class Agent:
 
     # ---- adoption after an agent restart ----
 
-    def _take_over(self) -> None:
+    def _adopt_previous(self) -> None:
         """Adopt the workers of this node's previous agent, if any. Raises UsageError."""
         self._detached = True  # if adoption fails, keep the workers for the next attempt
-        found = self._succession.take_over()
+        found = self._adoption.adopt_previous()
         self._detached = found is not None
         if found is None:
             return
-        self._folders.take_over(found.page_dir, found.socket.parent)
-        self._peers.prefer(found.peer)
+        self._dirs.adopt_previous(found.segment_dir, found.socket.parent)
+        self._peers.prefer_address(found.peer)
         self._begin(found.spec)
         self._store.announce(self._announcements.generation or 0)
         for worker in self._workers.living():
-            self._shown.adopt(worker)
+            self._console_router.adopt(worker)
 
     def _begin(self, spec: JobSpec) -> None:
         """Configure all components for the job. The segment directory must exist. Raises OSError or
         ValueError.
         """
-        config, pages, sockets = self._config, self._folders.pages, self._folders.sockets
-        assert pages is not None and sockets is not None
-        self._succession.begin(spec, pages, sockets / SOCKET_NAME)
-        self._spec = self._desk.spec = spec
-        self._vitals.set_hang_timeout(spec.hang_timeout_s)
-        self._news.judged_above = spec.judged_above
-        self._fills.begin(pages, spec.fill_grace_s, guarded=config.embedded)
+        config, segments, sockets = self._config, self._dirs.segments, self._dirs.sockets
+        assert segments is not None and sockets is not None
+        self._adoption.begin(spec, segments, sockets / SOCKET_NAME)
+        self._spec = self._worker_service.spec = spec
+        self._sampler.set_hang_timeout(spec.hang_timeout_s)
+        self._health_filter.judged_above = spec.judged_above
+        self._backfill.begin(segments, spec.fill_grace_s, guarded=config.embedded)
         self._peers.world_size = spec.world_size
-        self._witness.redactor.learn(spec.env)
-        console = self._shown.open(spec, config.run_dir.absolute())
+        self._diagnostics.redactor.learn(spec.env)
+        console = self._console_router.open(spec, config.run_dir.absolute())
         if console is not None:
             self._tasks.spawn(console.run())
         if config.embedded:
-            self._folders.guard()
+            self._dirs.guard()
 
     # ---- controller messages ----
 
-    async def _converse(self) -> None:
+    async def _run_connection(self) -> None:
         try:
             await self._controller.run()
-        except AnotherProtocolError as error:
+        except ProtocolMismatchError as error:
             living = [str(worker.number) for worker in self._workers.living()]
             if not living:
                 raise
@@ -243,98 +247,98 @@ class Agent:
             advertise=self._config.advertise,
             labels=self._config.labels,
             peer=self._peers.address,
-            fills=self._fills.known,
-            **self._workers.account(self._controller.unsent_exits),
+            fills=self._backfill.reported_runs,
+            **self._workers.hello_fields(self._controller.unsent_exits),
         )
 
-    def _welcomed(self, welcome: AgentWelcome) -> None:
-        self._keep_pace(welcome.progress_s)
+    def _on_welcome(self, welcome: AgentWelcome) -> None:
+        self._update_intervals(welcome.progress_s)
         if self._spec is None:
-            self._settle(welcome.spec)
+            self._join(welcome.spec)
             return
         if welcome.job != self._spec.job:
             raise WireError(
                 f"this agent belongs to job {self._spec.job}, but the controller runs job {welcome.job}"
             )
-        self._fills.tell_again()
-        self.draining.tell_again(self._config.node)
-        for event in self._said.again(self._announcements.generation):
+        self._backfill.resend()
+        self.draining.resend(self._config.node)
+        for event in self._resend.pending(self._announcements.generation):
             self._controller.send(event)
 
-    def _settle(self, spec: JobSpec) -> None:
+    def _join(self, spec: JobSpec) -> None:
         """Join the job described in the controller's first message."""
         config = self._config
-        spec = config.settle(spec)
+        spec = config.apply_overrides(spec)
         try:
-            self._folders.make_pages(spec.job, config.node)
+            self._dirs.make_segments(spec.job, config.node)
             self._begin(spec)
-            self._say(f"{config.node} joined job {spec.job} with {spec.world_size} ranks", "info")
+            self._notify(f"{config.node} joined job {spec.job} with {spec.world_size} ranks", "info")
         except (OSError, ValueError) as error:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
-    def _carry_out(self, action: Any) -> None:
+    def _execute(self, action: Any) -> None:
         match action:
             case StartWorker():
                 if action.node == self._config.node:
                     self._start(action)
             case StandBy():
                 self._announcements.stand_by(action)
-                self._succession.remember()
-                self._shown.hide(action.worker)
-                self._workers.tell(action.worker, action)
+                self._adoption.save()
+                self._console_router.hide(action.worker)
+                self._workers.send_to(action.worker, action)
             case _ if isinstance(action, act.FOR_ONE_WORKER):
-                self._workers.tell(action.worker, action)
+                self._workers.send_to(action.worker, action)
             case Announce() | AnnounceChange():
-                self._announce(self._announcements.whole(action))
+                self._announce(self._announcements.expand(action))
             case act.SetProtected():
                 self._announcements.protection = action
                 for living in self._workers.living():
-                    self._workers.tell(living.number, action)
+                    self._workers.send_to(living.number, action)
             case Release():
                 for number in action.workers:
                     self._announcements.release(number)
-                    self._workers.tell(number, action)
-                self._succession.remember()
-            case KillWorker() if self._workers.call_off(action.worker):
+                    self._workers.send_to(number, action)
+                self._adoption.save()
+            case KillWorker() if self._workers.cancel_start(action.worker):
                 self._controller.send(WorkerExited(worker=action.worker, status=-signal.SIGTERM))
             case KillWorker():
                 worker = self._workers.get(action.worker)
                 if worker is not None and worker.alive:
-                    self._witness.about_to_kill(worker, action.reason)
+                    self._diagnostics.about_to_kill(worker, action.reason)
                     if action.grace_s > 0:
-                        self._forward(worker, _signal_named(action.signal), action.grace_s)
+                        self._forward(worker, _signal_by_name(action.signal), action.grace_s)
                     self._tasks.spawn(self._suspects.kill(worker, action))
             case _ if isinstance(action, act.FOR_FILL_JOBS):
-                self._fills.carry_out(action)
+                self._backfill.execute(action)
             case Probe():
                 self._peers.probe(action, self._controller.send)
             case Ask():
                 self._tasks.spawn(self.questions.serve(action, self._controller.send))
             case AgentWelcome():
-                self._keep_pace(action.progress_s)
+                self._update_intervals(action.progress_s)
             case Stop():
                 self.ended = action
-                self._deputy.resign(over=True)
+                self._follower.resign(over=True)
                 self._stop(action.hard)
             case _:
                 raise WireError(f"{type(action).__name__} is not a valid action for an agent")
 
-    def _keep_pace(self, progress_s: float) -> None:
-        self._vitals.keep_pace(progress_s)
-        self._news.keep_pace(progress_s)
+    def _update_intervals(self, progress_s: float) -> None:
+        self._sampler.set_progress_interval(progress_s)
+        self._health_filter.set_progress_interval(progress_s)
 
     def _start(self, action: StartWorker) -> None:
-        pages = self._folders.pages
-        if self._spec is None or pages is None or self._socket is None or self._stopping:
+        segments = self._dirs.segments
+        if self._spec is None or segments is None or self._socket is None or self._stopping:
             return
-        if self._workers.postpone(action.worker, self._spec, pages, lambda: self._start(action)):
+        if self._workers.defer_start(action.worker, self._spec, segments, lambda: self._start(action)):
             return
         try:
             self._workers.start(
                 action.worker,
                 action.slot,
                 self._spec,
-                pages,
+                segments,
                 self._socket.path,
                 rank=action.rank,
                 master_addr=action.master_addr,
@@ -344,32 +348,32 @@ class Agent:
             self._controller.send(UsageRejected(worker=action.worker, message=str(error)))
             self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
             return
-        self._say(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
-        self._succession.remember(at_once=True)
-        self._shown.follow(action.worker, action.slot, action.rank)
+        self._notify(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
+        self._adoption.save(immediately=True)
+        self._console_router.follow(action.worker, action.slot, action.rank)
 
     def _announce(self, announce: Announce) -> None:
-        self._witness.announced(announce)
+        self._diagnostics.announced(announce)
         if not self._announcements.accept(announce):
             return
         self._store.announce(announce.generation.number)
         self._peers.announce(announce)
         for worker in self._workers.living():
-            news = self._announcements.news_for(worker.number)
-            self._shown.announced(worker.number, announce)
-            if worker.link is not None and news is not None:
-                worker.link.send(news)
+            message = self._announcements.announcement_for(worker.number)
+            self._console_router.announced(worker.number, announce)
+            if worker.link is not None and message is not None:
+                worker.link.send(message)
         self._workers.drop_superseded()
-        self._succession.remember()
+        self._adoption.save()
 
     def _report(self, event: Event) -> None:
         """Forward a worker's event to the controller, and keep it for resending after a reconnect."""
-        self._said.note(event)
+        self._resend.record(event)
         self._controller.send(event)
 
-    def _greeted(self, worker: int) -> None:
-        self._succession.remember()
-        self._shown.greeted(worker)
+    def _on_hello(self, worker: int) -> None:
+        self._adoption.save()
+        self._console_router.on_hello(worker)
 
     def _suspect(self, worker: Worker, suspicion: Suspicion) -> None:
         self._tasks.spawn(self._suspects.report(worker, suspicion))
@@ -379,18 +383,18 @@ class Agent:
     def _worker_exited(self, worker: Worker, event: WorkerExited) -> None:
         self._controller.send(event)
         failed = event.status != 0 and not self._stopping
-        expected = worker.killed_on_purpose or self._announcements.may_end(worker.number)
+        expected = worker.killed_on_purpose or self._announcements.exit_expected(worker.number)
         if failed and not expected and not (event.gone and worker.dying):
-            self._tasks.spawn(self._witness.note_death(worker, event), wanted=True)
+            self._tasks.spawn(self._diagnostics.record_death(worker, event), wanted=True)
         if not event.gone:
             return
-        self._witness.ended(worker.number, event.status)
-        self._say(f"worker {worker.number} {say_status(event.status, event.oom_killed)}", "info")
-        self._said.ended(worker.number)
-        self._succession.remember()
+        self._diagnostics.ended(worker.number, event.status)
+        self._notify(f"worker {worker.number} {say_status(event.status, event.oom_killed)}", "info")
+        self._resend.ended(worker.number)
+        self._adoption.save()
         # Report the exit first, then print the last lines. The job's Stop message cannot overtake them,
         # because it is handled by this same event loop.
-        self._shown.ended(worker.number, failed=failed)
+        self._console_router.ended(worker.number, failed=failed)
 
     # ---- shutdown ----
 
@@ -418,7 +422,7 @@ class Agent:
     def _announce_leave(self) -> None:
         reason, self._leaving = self._leaving, None
         if reason is not None and self.ended is None:
-            self._deputy.resign(over=False)
+            self._follower.resign(over=False)
             self._controller.leave(reason)
 
     def _forward(self, worker: Worker, number: int, grace_s: float) -> None:
@@ -436,7 +440,7 @@ class Agent:
         if grace_s > 0:
             for worker in self._workers.living():
                 self._forward(worker, number, grace_s)
-        await asyncio.gather(self._workers.end_all(grace_s), self._fills.end_all(grace_s))
+        await asyncio.gather(self._workers.end_all(grace_s), self._backfill.end_all(grace_s))
         self._announce_leave()
         await self._controller.flush(FLUSH_TIMEOUT_S)
         self._tasks.end()
@@ -444,16 +448,16 @@ class Agent:
     async def _leave(self) -> None:
         if not self._detached:
             self._workers.kill_all()
-            await asyncio.gather(self._workers.end_all(), self._fills.end_all())
-            await self._tasks.finish(NOTES_TIMEOUT_S)
+            await asyncio.gather(self._workers.end_all(), self._backfill.end_all())
+            await self._tasks.finish(DUMP_TIMEOUT_S)
         self._suspects.close()
         await self._tasks.cancel()
         await self._peers.close()
         if self._socket is not None:
             await self._socket.close()
         if self._detached:
-            self._succession.conclude()
+            self._adoption.stop_saving()
             self._workers.release()
         else:
-            await asyncio.to_thread(self._folders.tidy, self._workers.close)
-        self._succession.close()
+            await asyncio.to_thread(self._dirs.clean_up, self._workers.close)
+        self._adoption.close()

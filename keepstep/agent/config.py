@@ -88,7 +88,7 @@ class AgentConfig:
     host_controller: Callable[[Path], Awaitable[None]] | None = None
 
     @property
-    def alone_s(self) -> float:
+    def max_outage_s(self) -> float:
         """How long the agent keeps running without a controller."""
         return self.controller_timeout_s if self.embedded else self.isolation_timeout_s
 
@@ -104,7 +104,7 @@ class AgentConfig:
         """
         return None if self.tls is None else self.tls.client()
 
-    def settle(self, spec: JobSpec) -> JobSpec:
+    def apply_overrides(self, spec: JobSpec) -> JobSpec:
         """Return the job spec with this node's overrides applied. Raises WireError."""
         orphan_s = self.orphan_timeout_s
         if orphan_s is None:

@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable
 
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Workers
+from keepstep.agent.workers.pool import WorkerPool
 from keepstep.core.events import LeaveAnnounced
 from keepstep.core.timeouts import DRAIN
 
-LOOK_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 class Draining:
@@ -23,7 +23,7 @@ class Draining:
 
     def __init__(
         self,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         send: Callable[[LeaveAnnounced], None],
         leave: Callable[[str], None],
@@ -35,14 +35,14 @@ class Draining:
         self._send = send
         self._reason: str | None = None
 
-    def tell_again(self, node: str) -> None:
+    def resend(self, node: str) -> None:
         """Send the drain request, if there is one. The controller forgets it when the connection is lost."""
         if self._reason is not None:
             self._send(LeaveAnnounced(node=node, reason=self._reason))
 
     def default_grace_s(self) -> float:
         """Return the time needed to migrate the slowest of this node's ranks."""
-        needed_s = (DRAIN.timeout_s(worker.page.workload) for worker in self._workers.living())
+        needed_s = (DRAIN.timeout_s(worker.segment.workload) for worker in self._workers.living())
         return round(max(needed_s, default=DRAIN.minimum_s))
 
     async def run(self, node: str, reason: str, grace_s: float) -> None:
@@ -50,9 +50,9 @@ class Draining:
         until_s = time.monotonic() + grace_s
         if not self.empty:
             self._reason = reason
-            self.tell_again(node)
+            self.resend(node)
         while not self.empty and time.monotonic() < until_s:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         self.done = self.empty
         self._leave(reason)
 

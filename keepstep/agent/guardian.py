@@ -24,11 +24,11 @@ class Guardian:
     deleted.
     """
 
-    def __init__(self, pages: Path, remove: Sequence[Path] = ()) -> None:
+    def __init__(self, segments: Path, remove: Sequence[Path] = ()) -> None:
         root = str(Path(keepstep.__file__).parent.parent)
         self._child = subprocess.Popen(
             # -S: the helper needs no installed packages and starts faster without them.
-            [sys.executable, "-S", "-m", "keepstep.agent.guardian", str(pages), *map(str, remove)],
+            [sys.executable, "-S", "-m", "keepstep.agent.guardian", str(segments), *map(str, remove)],
             env={"PYTHONPATH": root, "PATH": os.environ.get("PATH", "")},
             cwd="/",
             stdin=subprocess.PIPE,
@@ -48,11 +48,11 @@ class Guardian:
             self._child.wait()
 
 
-def main(pages: Path, *remove: Path) -> None:
+def main(segments: Path, *remove: Path) -> None:
     """Wait for the pipe to close, then kill the workers and remove the directories."""
     while os.read(0, 4096):
         pass
-    cleanup.end_users_of(pages)
+    cleanup.kill_users_of(segments)
     for folder in remove:
         cleanup.remove(folder)
 

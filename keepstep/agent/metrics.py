@@ -20,7 +20,7 @@ from keepstep.agent.metrics_listener import MetricsListener
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.agent.workers.pool import Worker, WorkerPool
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -35,7 +35,7 @@ class NodeMetrics:
         self,
         node: str,
         slots: int,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         controller: ControllerConnection,
     ) -> None:
@@ -44,7 +44,7 @@ class NodeMetrics:
         self._announcements = announcements
         self._controller = controller
         self._registry = CollectorRegistry()
-        self._registry.register(_Collected(self.families))
+        self._registry.register(_FunctionCollector(self.families))
 
     def text(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
@@ -60,23 +60,23 @@ class NodeMetrics:
         info.add_metric([self._node, __version__], 1)
         yield info
         lost_s = self._controller.lost_since_s
-        away_s = 0.0 if lost_s is None else time.monotonic() - lost_s
+        outage_s = 0.0 if lost_s is None else time.monotonic() - lost_s
         yield GaugeMetricFamily(
             "keepstep_agent_controller_away_seconds",
             "How long the controller has been unreachable; 0 while connected.",
-            away_s,
+            outage_s,
         )
         yield GaugeMetricFamily("keepstep_agent_slots", "Worker slots on this node.", self._slots)
         living = self._workers.living()
         yield GaugeMetricFamily("keepstep_agent_workers", "Live workers on this node.", len(living))
-        yield from self._of_pages(living)
-        yield from self._of_processes(living)
+        yield from self._segment_metrics(living)
+        yield from self._process_metrics(living)
 
     def _labels(self, worker: Worker) -> list[str]:
         rank = self._announcements.rank_of(worker.number)
         return [str(worker.number), "" if rank is None else str(rank)]
 
-    def _of_pages(self, living: list[Worker]) -> Iterator[Metric]:
+    def _segment_metrics(self, living: list[Worker]) -> Iterator[Metric]:
         steps = GaugeMetricFamily(
             "keepstep_worker_step", "Steps that the worker has committed.", labels=WORKER
         )
@@ -104,19 +104,19 @@ class NodeMetrics:
             "keepstep_worker_record_bytes", "Size of the worker's latest state record.", labels=WORKER
         )
         for worker in living:
-            labels, page = self._labels(worker), worker.page
-            sums = page.sums()
-            steps.add_metric(labels, page.step)
-            generation.add_metric(labels, page.generation)
-            collectives.add_metric(labels, page.collectives)
-            lasted_s = max(0.0, (time.monotonic_ns() - page.phase_since_ns) / 1e9)
-            phase.add_metric([*labels, phase_name(page).lower()], lasted_s)
+            labels, segment = self._labels(worker), worker.segment
+            sums = segment.sums()
+            steps.add_metric(labels, segment.step)
+            generation.add_metric(labels, segment.generation)
+            collectives.add_metric(labels, segment.collectives)
+            lasted_s = max(0.0, (time.monotonic_ns() - segment.phase_since_ns) / 1e9)
+            phase.add_metric([*labels, phase_name(segment).lower()], lasted_s)
             step_s.add_metric(labels, count_value=sums.steps, sum_value=sums.steps_s)
             gate_s.add_metric(labels, count_value=sums.gates, sum_value=sums.gates_s)
             record.add_metric(labels, sums.record_bytes)
         yield from (steps, generation, collectives, phase, step_s, gate_s, record)
 
-    def _of_processes(self, living: list[Worker]) -> Iterator[Metric]:
+    def _process_metrics(self, living: list[Worker]) -> Iterator[Metric]:
         cpu = CounterMetricFamily(
             "keepstep_worker_cpu_seconds", "CPU time of the worker's process.", labels=WORKER
         )
@@ -134,9 +134,9 @@ class NodeMetrics:
         yield from (cpu, memory)
 
 
-def metrics_of(
+def create_metrics_listener(
     config: AgentConfig,
-    workers: Workers,
+    workers: WorkerPool,
     announcements: Announcements,
     controller: ControllerConnection,
 ) -> MetricsListener:
@@ -145,7 +145,7 @@ def metrics_of(
     return MetricsListener(config.metrics, config.token, metrics.text, CONTENT_TYPE)
 
 
-class _Collected(Collector):
+class _FunctionCollector(Collector):
     """Adapts a function to prometheus-client's collector interface."""
 
     def __init__(self, families: Callable[[], Iterator[Metric]]) -> None:

@@ -69,7 +69,7 @@ class MetricsListener:
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(self._answer(head, writer.get_extra_info("peername")))
+                    writer.write(self._handle(head, writer.get_extra_info("peername")))
                     await writer.drain()
             finally:
                 self._connections -= 1
@@ -80,33 +80,33 @@ class MetricsListener:
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
-    def _answer(self, head: bytes, peer: tuple[str, int]) -> bytes:
+    def _handle(self, head: bytes, peer: tuple[str, int]) -> bytes:
         first, *lines = head.decode("latin-1").split("\r\n")
-        words = first.split(" ")
-        if len(words) != 3 or not words[2].startswith("HTTP/1."):
+        parts = first.split(" ")
+        if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
             return self._response(400, b"not HTTP\n")
         fields = {
             name.strip().lower(): value.strip() for name, _, value in (ln.partition(":") for ln in lines)
         }
-        if not self._may_look(fields.get("authorization", ""), peer):
+        if not self._is_authorized(fields.get("authorization", ""), peer):
             return self._response(
                 401, b"this job's token is missing or wrong\n", "WWW-Authenticate: Bearer\r\n"
             )
-        if words[0] not in ("GET", "HEAD"):
+        if parts[0] not in ("GET", "HEAD"):
             return self._response(405, b"only GET\n", "Allow: GET, HEAD\r\n")
-        if words[1].partition("?")[0] != "/metrics":
+        if parts[1].partition("?")[0] != "/metrics":
             return self._response(404, b"only /metrics is here\n")
-        answer = self._response(200, self._text())
-        return answer if words[0] == "GET" else answer[: answer.index(b"\r\n\r\n") + 4]
+        response = self._response(200, self._text())
+        return response if parts[0] == "GET" else response[: response.index(b"\r\n\r\n") + 4]
 
-    def _may_look(self, shown: str, peer: tuple[str, int]) -> bool:
+    def _is_authorized(self, authorization: str, peer: tuple[str, int]) -> bool:
         if (
             self._address is not None
             and self._address.open
             and ipaddress.ip_address(peer[0].partition("%")[0]).is_loopback
         ):
             return True
-        scheme, _, token = shown.partition(" ")
+        scheme, _, token = authorization.partition(" ")
         full, reader = same_token(token.strip(), self._token), same_token(token.strip(), self._read_token)
         return scheme.lower() == "bearer" and (full or reader)
 

@@ -12,13 +12,13 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-class Tasks:
+class TaskSet:
     """A group of tasks that ends at the first failure. Use it from a single event loop."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
         self._wanted: set[asyncio.Task[None]] = set()
-        self._over = asyncio.Event()
+        self._ended = asyncio.Event()
         self._failure: Exception | None = None
 
     def spawn(self, work: Coroutine[Any, Any, None], *, wanted: bool = False) -> asyncio.Task[None]:
@@ -33,11 +33,11 @@ class Tasks:
     def end(self, error: Exception | None = None) -> None:
         """End the group, optionally with an error. Only the first error is kept."""
         self._failure = self._failure or error
-        self._over.set()
+        self._ended.set()
 
-    async def until_over(self) -> None:
+    async def wait_ended(self) -> None:
         """Wait for `end` or the first failure."""
-        await self._over.wait()
+        await self._ended.wait()
 
     async def finish(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` seconds for the `wanted` tasks."""
@@ -64,6 +64,6 @@ class Tasks:
             self.end(error)
 
 
-async def tick(interval_s: float, least_s: float = 0.0) -> None:
+async def tick(interval_s: float, min_s: float = 0.0) -> None:
     """Sleep until the next multiple of `interval_s` on the monotonic clock, but for at least `min_s`."""
-    await asyncio.sleep(max(least_s, interval_s - time.monotonic() % interval_s))
+    await asyncio.sleep(max(min_s, interval_s - time.monotonic() % interval_s))

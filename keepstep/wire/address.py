@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
-
 
 def format_address(host: str, port: int) -> str:
     """Return "host:port", with brackets around an IPv6 address."""
@@ -26,11 +24,3 @@ def parse_address(address: str) -> tuple[str, int]:
     ):
         raise ValueError(f"not an address: {address!r:.100} (expected HOST:PORT, or [HOST]:PORT for IPv6)")
     return bare, int(port_text)
-
-
-def plain_host(host: str) -> str:
-    """An address in the one form in which sockets report it (::1, not 0:0:0:0:0:0:0:1); a name as it is."""
-    try:
-        return str(ipaddress.ip_address(host))
-    except ValueError:
-        return host

@@ -48,7 +48,7 @@ def greet(token: str, banner: bytes, hello: bytes) -> bytes:
     return _proof(token, _CALLER, banner, body) + body
 
 
-def hello_of(token: str, banner: bytes, greeting: bytes) -> bytes | None:
+def verify_greeting(token: str, banner: bytes, greeting: bytes) -> bytes | None:
     """Return the hello in a greeting, or None if the sender lacks the token. The comparison is constant-time."""
     proof, body = greeting[:PROOF_BYTES], greeting[PROOF_BYTES:]
     if not hmac.compare_digest(proof, _proof(token, _CALLER, banner, body)) or len(body) < NONCE_BYTES:
@@ -77,9 +77,9 @@ def _proof(token: str, side: bytes, *parts: bytes) -> bytes:
     return mac.digest()
 
 
-def same_token(shown: str, expected: str) -> bool:
+def same_token(presented: str, expected: str) -> bool:
     """Compare two tokens in constant time to prevent timing attacks."""
-    return hmac.compare_digest(shown.encode("utf-8", "replace"), expected.encode("utf-8"))
+    return hmac.compare_digest(presented.encode("utf-8", "replace"), expected.encode("utf-8"))
 
 
 def read_token(token: str) -> str:

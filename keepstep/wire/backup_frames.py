@@ -23,7 +23,7 @@ _HEAD = struct.Struct(">QIIBBQ16sIII")
 _RANGE = struct.Struct(">II")  # start and end offsets in the record
 _ACK = struct.Struct(">QB")
 ACK_BYTES = _ACK.size
-_LEAST_BLOCK_BYTES, _MOST_BLOCKS = 512, 512
+_MIN_BLOCK_BYTES, _MAX_BLOCKS = 512, 512
 
 Ranges = Sequence[tuple[int, int]]
 
@@ -45,7 +45,7 @@ class RecordSent:
 def changed_ranges(old: bytes, new: bytes) -> list[tuple[int, int]]:
     """Return the block ranges of `new` that differ from `old` when both are aligned at their ends."""
     size = len(new)
-    block = max(_LEAST_BLOCK_BYTES, -(-size // _MOST_BLOCKS))
+    block = max(_MIN_BLOCK_BYTES, -(-size // _MAX_BLOCKS))
     shift = len(old) - size
     found: list[tuple[int, int]] = []
     before, after = memoryview(old), memoryview(new)

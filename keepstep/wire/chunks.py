@@ -52,15 +52,15 @@ def unpack_request(frame: bytes) -> tuple[int, bytes]:
     return int.from_bytes(frame[1:5], "big"), frame[5 : 5 + DIGEST_BYTES]
 
 
-def chunk_directory(page_path: str) -> str:
+def chunk_directory(segment_path: str) -> str:
     """Return the directory with a segment's chunks. Each chunk is a file named by its digest."""
-    return page_path + ".chunks"
+    return segment_path + ".chunks"
 
 
-def read_chunk(page_path: str, digest: bytes) -> bytes | None:
+def read_chunk(segment_path: str, digest: bytes) -> bytes | None:
     """Return one of a segment's chunks, or None if it cannot be read."""
     try:
-        with open(os.path.join(chunk_directory(page_path), digest.hex()), "rb") as file:
+        with open(os.path.join(chunk_directory(segment_path), digest.hex()), "rb") as file:
             return file.read(CHUNK_BYTES)
     except OSError:
         return None

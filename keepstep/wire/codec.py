@@ -159,7 +159,7 @@ def _int(value: Any) -> int:
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
-    raise _unfit("a whole number", value)
+    raise _type_error("a whole number", value)
 
 
 def _float(value: Any) -> float:
@@ -171,18 +171,18 @@ def _float(value: Any) -> float:
         if math.isfinite(number):
             return number
         raise WireError(f"number is not finite: {number}")
-    raise _unfit("a number", value)
+    raise _type_error("a number", value)
 
 
 def _bool(value: Any) -> bool:
     if isinstance(value, bool):
         return value
-    raise _unfit("true or false", value)
+    raise _type_error("true or false", value)
 
 
 def _read_str(value: Any) -> str:
     if not isinstance(value, str):
-        raise _unfit("text", value)
+        raise _type_error("text", value)
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -193,19 +193,19 @@ def _read_str(value: Any) -> str:
 def _write_str(value: Any) -> str:
     """Escape lone surrogates, which paths and tracebacks may contain."""
     if not isinstance(value, str):
-        raise _unfit("text", value)
+        raise _type_error("text", value)
     return value.encode("utf-8", "backslashreplace").decode()
 
 
 def _write_bytes(value: Any) -> str:
     if not isinstance(value, bytes):
-        raise _unfit("bytes", value)
+        raise _type_error("bytes", value)
     return base64.b64encode(value).decode("ascii")
 
 
 def _read_bytes(value: Any) -> bytes:
     if not isinstance(value, str):
-        raise _unfit("base64 text", value)
+        raise _type_error("base64 text", value)
     try:
         return base64.b64decode(value.encode(), validate=True)
     except (binascii.Error, ValueError):
@@ -214,7 +214,7 @@ def _read_bytes(value: Any) -> bytes:
 
 def _none(value: Any) -> None:
     if value is not None:
-        raise _unfit("null", value)
+        raise _type_error("null", value)
 
 
 _SCALARS: dict[Any, tuple[Convert, Convert]] = {
@@ -245,7 +245,7 @@ def _plain(value: Any, depth: int = 0) -> Any:
         if not all(isinstance(key, str) for key in value):
             raise WireError("keys of an untyped value must be text")
         return {_write_str(key): _plain(item, depth + 1) for key, item in value.items()}
-    raise _unfit("a JSON value", value)
+    raise _type_error("a JSON value", value)
 
 
 def _optional(hint: Any, args: tuple[Any, ...]) -> tuple[Convert, Convert]:
@@ -287,12 +287,12 @@ def _sequence(args: tuple[Any, ...]) -> tuple[Convert, Convert]:
 
     def write(value: Any) -> list[Any]:
         if not isinstance(value, (tuple, list)):
-            raise _unfit("a tuple", value)
+            raise _type_error("a tuple", value)
         return [write_item(item) for item in value]
 
     def read(value: Any) -> tuple[Any, ...]:
         if not isinstance(value, list):
-            raise _unfit("a list", value)
+            raise _type_error("a list", value)
         return tuple(read_item(item) for item in value)
 
     return write, read
@@ -308,12 +308,12 @@ def _mapping(key_hint: Any, value_hint: Any) -> tuple[Convert, Convert]:
 
     def write(value: Any) -> dict[str, Any]:
         if not isinstance(value, Mapping):
-            raise _unfit("a mapping", value)
+            raise _type_error("a mapping", value)
         return {write_key(key): write_value(item) for key, item in value.items()}
 
     def read(value: Any) -> dict[Any, Any]:
         if not isinstance(value, dict):
-            raise _unfit("an object", value)
+            raise _type_error("an object", value)
         if key_hint is int and value_hint in (int, float) and _are_plain(value.values(), value_hint):
             return dict(zip(_read_int_keys(value), value.values(), strict=True))
         return {read_key(key): read_value(item) for key, item in value.items()}
@@ -363,11 +363,11 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _refuse_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not a valid number")
 
 
-def _unfit(expected: str, value: Any) -> WireError:
+def _type_error(expected: str, value: Any) -> WireError:
     return WireError(f"expected {expected}, got {_kind(value)}")
 
 
@@ -384,4 +384,4 @@ def _short(text: str) -> str:
 
 # Created once, because `json.loads` with arguments builds a new decoder on every call.
 _ENCODER = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
-_DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_refuse_constant)
+_DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_reject_constant)

@@ -62,7 +62,7 @@ _MASK = _SLOTS - 1
 _ENTRY = struct.Struct("6Q")  # native layout, so that each word is one aligned store
 _ENTRY_WORDS = 6
 _ENDED_AT = 3
-_PLACE_AT = 5
+_POSITION_AT = 5
 _FAILED = 1 << 63
 
 _SECTION_HEAD = struct.Struct("=16sQQQ")  # identity, size, rank in the group, label length
@@ -105,9 +105,9 @@ class GroupLog:
         return max(counts, default=0)
 
 
-def ring_path(page_path: str) -> str:
+def ring_path(segment_path: str) -> str:
     """Return the path of the flight recorder that belongs to a worker's segment."""
-    return os.path.splitext(page_path)[0] + ".ring"
+    return os.path.splitext(segment_path)[0] + ".ring"
 
 
 def group_label(ranks: Sequence[int], ordinal: int) -> str:
@@ -124,14 +124,14 @@ def group_label(ranks: Sequence[int], ordinal: int) -> str:
 class GroupRing:
     """The ring buffer of one group. Recording takes well under a microsecond and validates nothing."""
 
-    __slots__ = ("_buffer", "_entries_at", "_generation", "_place", "_section_at", "_sequence", "_words")
+    __slots__ = ("_buffer", "_entries_at", "_generation", "_position", "_section_at", "_sequence", "_words")
 
     def __init__(self, buffer: memoryview, words: memoryview, section_at: int) -> None:
         self._buffer = buffer
         self._words = words
         self._section_at = section_at
         self._entries_at = section_at + _SECTION_HEAD_BYTES
-        self._place = 0
+        self._position = 0
         self._sequence = 0
         self._generation = 0
 
@@ -148,12 +148,12 @@ class GroupRing:
 
     def enter(self, code: int, byte_count: int, peer: int = 0) -> int:
         """Record the start of a collective and return its position, for `ended` and `failed`."""
-        self._place = place = self._place + 1
+        self._position = position = self._position + 1
         if code < FIRST_PAIRED:
             self._sequence += 1
         else:
             code |= (peer + 1) << 8
-        at = self._entries_at + (place & _MASK) * _ENTRY.size
+        at = self._entries_at + (position & _MASK) * _ENTRY.size
         _ENTRY.pack_into(
             self._buffer,
             at,
@@ -162,20 +162,20 @@ class GroupRing:
             time.monotonic_ns(),
             0,
             self._sequence,
-            place,
+            position,
         )
-        return place
+        return position
 
-    def ended(self, place: int) -> None:
+    def ended(self, position: int) -> None:
         """Record that a collective succeeded."""
-        at = (self._entries_at >> 3) + (place & _MASK) * _ENTRY_WORDS
-        if self._words[at + _PLACE_AT] == place:
+        at = (self._entries_at >> 3) + (position & _MASK) * _ENTRY_WORDS
+        if self._words[at + _POSITION_AT] == position:
             self._words[at + _ENDED_AT] = time.monotonic_ns()
 
-    def failed(self, place: int) -> None:
+    def failed(self, position: int) -> None:
         """Record that a collective failed, for example because a peer disconnected."""
-        at = (self._entries_at >> 3) + (place & _MASK) * _ENTRY_WORDS
-        if self._words[at + _PLACE_AT] == place:
+        at = (self._entries_at >> 3) + (position & _MASK) * _ENTRY_WORDS
+        if self._words[at + _POSITION_AT] == position:
             self._words[at + _ENDED_AT] = time.monotonic_ns() | _FAILED
 
 
@@ -196,13 +196,13 @@ class Ring:
             size = mmap.PAGESIZE + MAX_GROUPS * _SECTION_BYTES
             os.ftruncate(descriptor, size)
             os.posix_fallocate(descriptor, 0, mmap.PAGESIZE)  # if full, fail now instead of with SIGBUS later
-            ring = cls(descriptor, size)
+            recorder = cls(descriptor, size)
         except BaseException:
             os.close(descriptor)
             raise
-        ring._words[_WORD_WORKER] = worker
-        ring._words[_WORD_MAGIC] = _MAGIC
-        return ring
+        recorder._words[_WORD_WORKER] = worker
+        recorder._words[_WORD_MAGIC] = _MAGIC
+        return recorder
 
     @classmethod
     def open(cls, path: str) -> Ring:
@@ -253,40 +253,40 @@ class Ring:
 # ---- reading ----
 
 
-def read(copied: bytes) -> list[GroupLog]:
+def read(snapshot: bytes) -> list[GroupLog]:
     """Parse a snapshot into groups with their last KEPT_CALLS calls. Corrupt data never raises."""
-    sections = (len(copied) - mmap.PAGESIZE) // _SECTION_BYTES
-    logs = [_read_section(copied, mmap.PAGESIZE + n * _SECTION_BYTES) for n in range(max(0, sections))]
+    sections = (len(snapshot) - mmap.PAGESIZE) // _SECTION_BYTES
+    logs = [_read_section(snapshot, mmap.PAGESIZE + n * _SECTION_BYTES) for n in range(max(0, sections))]
     return [log for log in logs if log.size]  # size 0: allocated but never connected
 
 
-def waited_ns(copied: bytes, now_ns: int) -> int:
+def waited_ns(snapshot: bytes, now_ns: int) -> int:
     """Return how long the latest call in any group has been running, or how long it ran before it failed.
 
     Returns 0 if it succeeded or there is none.
     """
     newest, ended = 0, 0
-    for at in range(mmap.PAGESIZE + _SECTION_HEAD_BYTES, len(copied), _SECTION_BYTES):
-        for _, _, entered, end, _, place in _ENTRY.iter_unpack(copied[at : at + _SLOTS * _ENTRY.size]):
-            if place and entered > newest:
+    for at in range(mmap.PAGESIZE + _SECTION_HEAD_BYTES, len(snapshot), _SECTION_BYTES):
+        for _, _, entered, end, _, position in _ENTRY.iter_unpack(snapshot[at : at + _SLOTS * _ENTRY.size]):
+            if position and entered > newest:
                 newest, ended = entered, end
     if ended & _FAILED:
         return (ended & ~_FAILED) - newest
     return now_ns - newest if newest and not ended else 0
 
 
-def _read_section(copied: bytes, at: int) -> GroupLog:
-    identity, size, group_rank, length = _SECTION_HEAD.unpack_from(copied, at)
+def _read_section(snapshot: bytes, at: int) -> GroupLog:
+    identity, size, group_rank, length = _SECTION_HEAD.unpack_from(snapshot, at)
     label_at = at + _SECTION_HEAD.size
-    label = copied[label_at : label_at + min(length, LABEL_BYTES)].decode("utf-8", "replace")
+    label = snapshot[label_at : label_at + min(length, LABEL_BYTES)].decode("utf-8", "replace")
     entries_at = at + _SECTION_HEAD_BYTES
     entries = sorted(
         (
             entry
-            for entry in _ENTRY.iter_unpack(copied[entries_at : entries_at + _SLOTS * _ENTRY.size])
-            if entry[_PLACE_AT]
+            for entry in _ENTRY.iter_unpack(snapshot[entries_at : entries_at + _SLOTS * _ENTRY.size])
+            if entry[_POSITION_AT]
         ),
-        key=lambda entry: entry[_PLACE_AT],
+        key=lambda entry: entry[_POSITION_AT],
     )
     return GroupLog(identity.hex(), label, size, group_rank, tuple(map(_call, entries[-KEPT_CALLS:])))
 

@@ -87,7 +87,7 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Sums:
+class Totals:
     """A worker's cumulative step and commit barrier timings, for metrics."""
 
     steps: int
@@ -113,7 +113,7 @@ class Page:
         self._payloads: list[bytes | None] = [
             None
         ] * _SLOTS  # the payload that this process wrote to each slot
-        self._summed: tuple[bytes, int] = (b"", 0)  # a payload and its CRC
+        self._last_crc: tuple[bytes, int] = (b"", 0)  # a payload and its CRC
         self._kept: dict[tuple[str, int, str], int] | None = None  # key -> slot, oldest first
         self._sequence = 0
 
@@ -263,10 +263,10 @@ class Page:
         """Set the size of the latest state record."""
         self._words[_WORD_RECORD_SIZE] = size_bytes
 
-    def sums(self) -> Sums:
+    def sums(self) -> Totals:
         """Return the cumulative timings."""
         words = self._words
-        return Sums(
+        return Totals(
             steps=words[_WORD_STEPS_TIMED],
             steps_s=words[_WORD_STEPS_NS] / 1e9,
             gates=words[_WORD_GATES],
@@ -352,7 +352,7 @@ class Page:
             )
         kept = self._kept
         if kept is None:
-            kept = self._kept = self._survey()
+            kept = self._kept = self._scan_slots()
 
         taken, slot = kept.values(), 0
         while slot in taken:
@@ -370,9 +370,9 @@ class Page:
             self._payloads[slot] = None
             view[base + _PAYLOAD_AT : base + _PAYLOAD_AT + length] = payload
             self._payloads[slot] = payload
-        if self._summed[0] is not payload:
-            self._summed = (payload, zlib.crc32(payload))
-        crc = _SLOT_CRC.pack(zlib.crc32(head, self._summed[1]))
+        if self._last_crc[0] is not payload:
+            self._last_crc = (payload, zlib.crc32(payload))
+        crc = _SLOT_CRC.pack(zlib.crc32(head, self._last_crc[1]))
         view[base + _HEAD_AT : base + _CRC_AT + _SLOT_CRC.size] = head + crc
         self._words[base >> 3] = sequence  # ... to here; the CRC also covers a CPU that reorders stores
         self._sequence = sequence
@@ -395,10 +395,10 @@ class Page:
 
     def find(self, lineage: str, step: int) -> Record | None:
         """Return the record with this lineage and step, preferring kind "start"."""
-        fitting = [record for record in self.records() if record.lineage == lineage and record.step == step]
-        return min(fitting, key=lambda record: _KINDS.index(record.kind), default=None)
+        matching = [record for record in self.records() if record.lineage == lineage and record.step == step]
+        return min(matching, key=lambda record: _KINDS.index(record.kind), default=None)
 
-    def _survey(self) -> dict[tuple[str, int, str], int]:
+    def _scan_slots(self) -> dict[tuple[str, int, str], int]:
         # Before this process's first write, pick up the records that an earlier process may have left.
         valid = self._valid()
         self._sequence = max(self._words[base >> 3] for base in self._slots)

@@ -9,16 +9,22 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-_MOMENT = "first_evidence_s"
+_TIMESTAMP_FIELD = "first_evidence_s"
 
 
-def aged(message: Any, now_s: float) -> Any:
+def to_relative_time(message: Any, now_s: float) -> Any:
     """Return the message with its timestamp made relative to the sender's `now_s`."""
-    moment = getattr(message, _MOMENT, None)
-    return message if moment is None else dataclasses.replace(message, **{_MOMENT: min(0.0, moment - now_s)})
+    timestamp = getattr(message, _TIMESTAMP_FIELD, None)
+    return (
+        message
+        if timestamp is None
+        else dataclasses.replace(message, **{_TIMESTAMP_FIELD: min(0.0, timestamp - now_s)})
+    )
 
 
 def placed(message: Any, now_s: float) -> Any:
     """Return the message with its timestamp on the receiver's clock. Future times are clamped to `now_s`."""
-    age = getattr(message, _MOMENT, None)
-    return message if age is None else dataclasses.replace(message, **{_MOMENT: now_s + min(0.0, age)})
+    age = getattr(message, _TIMESTAMP_FIELD, None)
+    return (
+        message if age is None else dataclasses.replace(message, **{_TIMESTAMP_FIELD: now_s + min(0.0, age)})
+    )

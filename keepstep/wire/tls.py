@@ -18,7 +18,7 @@ from keepstep.errors import UsageError
 # OpenSSL's verification error codes (X509_V_ERR_*) for a peer's certificate.
 _NOT_YET_VALID, _EXPIRED = 9, 10
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
-_OTHER_NAME = (62, 63, 64)
+_NAME_MISMATCH = (62, 63, 64)
 
 # Reasons for which the peer aborts a handshake. With TLS 1.3, a client sees them only on its first read.
 _ALERTS = {
@@ -128,20 +128,20 @@ def await_objection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
         sock.settimeout(before_s)
 
 
-def explain(error: OSError, whom: str) -> str | None:
+def explain(error: OSError, peer: str) -> str | None:
     """Return a one-line reason for a failed TLS connection to `peer`, or None if TLS is not the cause."""
     if isinstance(error, ssl.SSLCertVerificationError):
         code = error.verify_code
         if code == _EXPIRED:
-            return f"the certificate of {whom} has expired"
+            return f"the certificate of {peer} has expired"
         if code == _NOT_YET_VALID:
-            return f"the certificate of {whom} is not valid yet (do the clocks agree?)"
+            return f"the certificate of {peer} is not valid yet (do the clocks agree?)"
         if code in _UNKNOWN_AUTHORITY:
-            return f"the certificate of {whom} is not signed by the authority in --tls-ca"
-        if code in _OTHER_NAME or "ostname mismatch" in str(error) or "IP address mismatch" in str(error):
-            return f"the certificate of {whom} is for another host ({error.verify_message.rstrip('.')})"
-        return f"the certificate of {whom} was rejected: {error.verify_message}"
+            return f"the certificate of {peer} is not signed by the authority in --tls-ca"
+        if code in _NAME_MISMATCH or "ostname mismatch" in str(error) or "IP address mismatch" in str(error):
+            return f"the certificate of {peer} is for another host ({error.verify_message.rstrip('.')})"
+        return f"the certificate of {peer} was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         reason = error.reason or ""
-        return f"{whom} {_ALERTS.get(reason, f'cannot be reached over TLS ({reason or error})')}"
+        return f"{peer} {_ALERTS.get(reason, f'cannot be reached over TLS ({reason or error})')}"
     return None

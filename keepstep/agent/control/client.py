@@ -25,28 +25,28 @@ from keepstep.errors import ProtectionError, WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import AgentHello, AgentWelcome, Answer
-from keepstep.wire.times import aged
+from keepstep.wire.times import to_relative_time
 from keepstep.wire.tls import TlsFiles, explain
 
 CONNECT_TIMEOUT_S = 5.0
 NEXT_ADDRESS_S = 0.25  # delay before also trying a host's next address (RFC 8305, section 8)
 FIRST_BACKOFF_S = 0.05
-LAST_BACKOFF_S = 2.0
+MAX_BACKOFF_S = 2.0
 WATCH_INTERVAL_S = 0.25
-ACKNOWLEDGED_S = 0.02  # interval for checking whether sent bytes were acknowledged
+ACK_POLL_INTERVAL_S = 0.02  # interval for checking whether sent bytes were acknowledged
 PING_INTERVAL_S = 5.0  # minimum
 PING_TIMEOUT_S = 15.0
-LEFT_IN_ORDER = 4001  # close code of an agent that leaves permanently
+CLOSE_LEAVING = 4001  # close code of an agent that leaves permanently
 # Close codes that reject an agent permanently: policy violation and the private range.
-_REFUSAL_CODES = (1008, *range(4000, 5000))
-ANOTHER_PROTOCOL = 4400
+_REJECTION_CODES = (1008, *range(4000, 5000))
+CLOSE_PROTOCOL_MISMATCH = 4400
 # The subset that an unrelated server at the controller's address would send (wrong token or protocol).
-_STRANGERS_CODES = (1008, ANOTHER_PROTOCOL, 4401)
+_UNRELATED_SERVER_CODES = (1008, CLOSE_PROTOCOL_MISMATCH, 4401)
 
 log = logging.getLogger(__name__)
 
 
-class AnotherProtocolError(ProtectionError):
+class ProtocolMismatchError(ProtectionError):
     """The first controller that this agent reached uses a different protocol version."""
 
 
@@ -68,21 +68,21 @@ class ControllerConnection:
         named: bool = True,
         tls: TlsFiles | None = None,
         say: Callable[[str, str], None] | None = None,
-        patient: Callable[[], bool] = lambda: False,
+        has_job: Callable[[], bool] = lambda: False,
     ) -> None:
         self._tls = tls
-        self._say = say or (lambda text, level: None)
-        self._trouble = ""
-        self._welcomed_before = False
+        self._notify = say or (lambda text, level: None)
+        self._last_error = ""
+        self._connected_before = False
         self._socket: ClientConnection | None = None
-        self._talk: asyncio.Task[None] | None = None
+        self._connection_task: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._url = url
         self._named = named  # the user supplied the host name; false after a failover
         self._hello = hello
         self._on_welcome = on_welcome
         self._on_action = on_action
-        self._patient = patient
+        self._has_job = has_job
         self._heartbeat_s = 1.0
         self._ping_s = PING_INTERVAL_S
         self._node = ""
@@ -90,8 +90,8 @@ class ControllerConnection:
         self._backoff_s = FIRST_BACKOFF_S
         self._idle = asyncio.Event()
         self.lost_since_s: float | None = time.monotonic()
-        self._spoke_s = 0.0  # time of the last send
-        self._heard_s = 0.0  # time of the controller's last pong
+        self._last_sent_s = 0.0  # time of the last send
+        self._last_pong_s = 0.0  # time of the controller's last pong
 
     def send(self, event: Event | Answer | HealthSeen) -> None:
         """Queue an event or RPC reply. It is sent immediately if the controller is connected."""
@@ -108,11 +108,11 @@ class ControllerConnection:
     def leave(self, reason: str) -> None:
         """Close the connection permanently with this reason. Nothing is sent afterwards."""
         if self._leaving is None:
-            self._leaving = asyncio.create_task(self._say_farewell(reason))
+            self._leaving = asyncio.create_task(self._close_with_reason(reason))
 
-    async def _say_farewell(self, reason: str) -> None:
+    async def _close_with_reason(self, reason: str) -> None:
         if self._socket is not None:
-            await self._socket.close(LEFT_IN_ORDER, reason.encode("ascii", "replace")[:120].decode())
+            await self._socket.close(CLOSE_LEAVING, reason.encode("ascii", "replace")[:120].decode())
 
     async def flush(self, timeout_s: float) -> bool:
         """Wait until all queued events are sent. Return False on timeout."""
@@ -125,13 +125,13 @@ class ControllerConnection:
             await asyncio.wait_for(self._idle.wait(), timeout_s)
         return not len(self._outbox)
 
-    async def miss(self, limit_s: float) -> None:
+    async def fail_after_outage(self, limit_s: float) -> None:
         """Raise ProtectionError once the controller has been unreachable for `limit_s` seconds."""
         while self.lost_since_s is None or time.monotonic() - self.lost_since_s <= limit_s:
             await asyncio.sleep(WATCH_INTERVAL_S)
         raise ProtectionError(f"the controller was unreachable for {limit_s:g} s")
 
-    def away_s(self) -> float:
+    def outage_s(self) -> float:
         """Return how long the controller has been unreachable, or 0 while connected."""
         return 0.0 if self.lost_since_s is None else time.monotonic() - self.lost_since_s
 
@@ -140,23 +140,23 @@ class ControllerConnection:
         if url == self._url:
             return
         self._url, self._named, self._backoff_s = url, False, FIRST_BACKOFF_S
-        self._say(f"the controller failed over to another node and is now at {url}", "warning")
-        if self._talk is not None:
-            self._talk.cancel()
+        self._notify(f"the controller failed over to another node and is now at {url}", "warning")
+        if self._connection_task is not None:
+            self._connection_task.cancel()
 
     async def run(self) -> None:
         """Connect and reconnect until `leave`. Raises ProtectionError if the agent is rejected permanently."""
         while self._leaving is None:
-            self._talk = asyncio.create_task(self._converse())
+            self._connection_task = asyncio.create_task(self._run_connection())
             try:
-                await self._talk
+                await self._connection_task
             except asyncio.CancelledError:
-                me = asyncio.current_task()
-                if me is None or me.cancelling():
+                current = asyncio.current_task()
+                if current is None or current.cancelling():
                     raise
                 log.debug("the controller's address changed")
             except (OSError, TimeoutError, InvalidHandshake, InvalidMessage) as error:
-                self._tell_trouble(error)
+                self._report_error(error)
             except WireError as error:
                 log.error("invalid message from the controller: %s", error)
             except ConnectionClosed as error:
@@ -167,17 +167,17 @@ class ControllerConnection:
             if self.lost_since_s is None:
                 # A partition is detected only after a timeout, so date it from the last pong.
                 now_s = time.monotonic()
-                was_cut = now_s - self._heard_s > PING_TIMEOUT_S
-                self.lost_since_s = self._heard_s if was_cut else now_s
-                self._say(
+                was_partitioned = now_s - self._last_pong_s > PING_TIMEOUT_S
+                self.lost_since_s = self._last_pong_s if was_partitioned else now_s
+                self._notify(
                     "the controller is unreachable: this node's workers keep running and events are queued",
                     "warning",
                 )
             # Add jitter so that the agents do not all reconnect at the same moment.
             await asyncio.sleep(self._backoff_s * random.uniform(0.8, 1.2))
-            self._backoff_s = min(2 * self._backoff_s, LAST_BACKOFF_S)
+            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
-    async def _converse(self) -> None:
+    async def _run_connection(self) -> None:
         async with connect(
             self._url,
             proxy=None,  # connect directly, ignoring http_proxy
@@ -189,62 +189,62 @@ class ControllerConnection:
             close_timeout=1,
             ssl=self._tls.client(by_name=self._named) if self._tls is not None else None,
         ) as socket:
-            welcome = await self._greet(socket)
-            self._keep_pace(welcome)
+            welcome = await self._handshake(socket)
+            self._update_intervals(welcome)
             self._on_welcome(welcome)
-            if self._trouble or self._welcomed_before:
-                self._say("reconnected to the controller", "info")
-            self._trouble, self._welcomed_before = "", True
-            self._socket, self.lost_since_s, self._heard_s = socket, None, time.monotonic()
+            if self._last_error or self._connected_before:
+                self._notify("reconnected to the controller", "info")
+            self._last_error, self._connected_before = "", True
+            self._socket, self.lost_since_s, self._last_pong_s = socket, None, time.monotonic()
             self._backoff_s = FIRST_BACKOFF_S
-            speakers = [
+            senders = [
                 asyncio.create_task(self._send_all(socket)),
-                asyncio.create_task(self._beat(socket)),
-                asyncio.create_task(self._note_answers(socket)),
+                asyncio.create_task(self._heartbeat_loop(socket)),
+                asyncio.create_task(self._ping_loop(socket)),
             ]
             try:
                 async for data in socket:
                     message = _decoded(data)
                     if isinstance(message, AgentWelcome):  # the cluster has grown, so the intervals change
-                        self._keep_pace(message)
+                        self._update_intervals(message)
                     self._on_action(message)
             except asyncio.CancelledError:
                 await socket.close()  # close normally instead of with error code 1011
                 raise
             finally:
-                for speaker in speakers:
-                    speaker.cancel()
+                for sender in senders:
+                    sender.cancel()
                     with contextlib.suppress(asyncio.CancelledError, ConnectionClosed):
-                        await speaker
+                        await sender
 
-    def _keep_pace(self, welcome: AgentWelcome) -> None:
+    def _update_intervals(self, welcome: AgentWelcome) -> None:
         self._heartbeat_s, self._ping_s = welcome.heartbeat_s, ping_s(welcome.progress_s)
 
-    def _tell_trouble(self, error: Exception) -> None:
+    def _report_error(self, error: Exception) -> None:
         """Report TLS errors such as an expired certificate once each. Log other errors at debug level."""
         log.debug("no connection to the controller: %s", error)
-        trouble = explain(error, "the controller") if isinstance(error, OSError) else None
-        if trouble is not None:
-            self._say_once(trouble)
+        problem = explain(error, "the controller") if isinstance(error, OSError) else None
+        if problem is not None:
+            self._log_once(problem)
 
-    def _say_once(self, trouble: str) -> None:
-        if trouble != self._trouble:
-            self._say(trouble, "error")
-            self._trouble = trouble
+    def _log_once(self, problem: str) -> None:
+        if problem != self._last_error:
+            self._notify(problem, "error")
+            self._last_error = problem
 
-    async def _greet(self, socket: ClientConnection) -> AgentWelcome:
+    async def _handshake(self, socket: ClientConnection) -> AgentWelcome:
         try:
             hello = self._hello()
             self._node = hello.node
             await socket.send(encode(hello))
             welcome = _decoded(await asyncio.wait_for(socket.recv(), CONNECT_TIMEOUT_S))
         except ConnectionClosed as error:
-            if error.rcvd is not None and error.rcvd.code in _REFUSAL_CODES:
+            if error.rcvd is not None and error.rcvd.code in _REJECTION_CODES:
                 reason = error.rcvd.reason or f"code {error.rcvd.code}"
-                if error.rcvd.code == ANOTHER_PROTOCOL and not self._welcomed_before:
-                    raise AnotherProtocolError(f"the controller rejected this agent: {reason}") from None
-                if error.rcvd.code in _STRANGERS_CODES and self._patient():
-                    self._say_once(f"the server at {self._url} is not this job's controller: {reason}")
+                if error.rcvd.code == CLOSE_PROTOCOL_MISMATCH and not self._connected_before:
+                    raise ProtocolMismatchError(f"the controller rejected this agent: {reason}") from None
+                if error.rcvd.code in _UNRELATED_SERVER_CODES and self._has_job():
+                    self._log_once(f"the server at {self._url} is not this job's controller: {reason}")
                     raise
                 raise ProtectionError(f"the controller rejected this agent: {reason}") from None
             raise
@@ -252,7 +252,7 @@ class ControllerConnection:
             raise WireError(f"the controller replied to AgentHello with {type(welcome).__name__}")
         return welcome
 
-    async def _beat(self, socket: ClientConnection) -> None:
+    async def _heartbeat_loop(self, socket: ClientConnection) -> None:
         """Send heartbeats, bypassing the outbox. Any other sent message also counts as a heartbeat.
 
         Heartbeats pause while sent bytes are unacknowledged. Otherwise a node that can send but not receive
@@ -260,13 +260,13 @@ class ControllerConnection:
         """
         while True:
             while unacknowledged(socket.transport.get_extra_info("socket").fileno()):
-                await asyncio.sleep(ACKNOWLEDGED_S)
+                await asyncio.sleep(ACK_POLL_INTERVAL_S)
             await socket.pong()  # an unsolicited pong is the cheapest frame and needs no reply
-            self._spoke_s = time.monotonic()
-            while (left_s := self._spoke_s + self._heartbeat_s - time.monotonic()) > 0:
+            self._last_sent_s = time.monotonic()
+            while (left_s := self._last_sent_s + self._heartbeat_s - time.monotonic()) > 0:
                 await asyncio.sleep(left_s)
 
-    async def _note_answers(self, socket: ClientConnection) -> None:
+    async def _ping_loop(self, socket: ClientConnection) -> None:
         """Ping the controller, which may otherwise send nothing for hours, and abort the connection on
         timeout.
 
@@ -279,15 +279,15 @@ class ControllerConnection:
             except TimeoutError:
                 socket.transport.abort()
                 return
-            self._heard_s = time.monotonic()
+            self._last_pong_s = time.monotonic()
             await asyncio.sleep(self._ping_s)
 
     async def _send_all(self, socket: ClientConnection) -> None:
         while True:
             tickets, event = await self._outbox.next(self._node)
             try:
-                await socket.send(encode(aged(event, time.monotonic())))
-                self._spoke_s = time.monotonic()
+                await socket.send(encode(to_relative_time(event, time.monotonic())))
+                self._last_sent_s = time.monotonic()
             except WireError as error:  # an event that cannot be encoded must not block the others
                 log.error("dropped an event that cannot be encoded: %s", error)
             self._outbox.done(*tickets)

@@ -33,50 +33,50 @@ from keepstep.core.failover.messages import (
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode, from_json
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 2.0
-SPREAD_S = 1.0
+ELECTION_JITTER_S = 1.0
 ENTRIES, STATE, ESTATE = "entries.jsonl", "state.json", "estate.json"
 MOVED = "controller-moved.json"
 
 log = logging.getLogger(__name__)
 
 
-class DeputyDesk:
+class RaftFollower:
     """Holds this node's ledger replica, its voting state and the controller's latest address.
 
-    `away_s()` returns how long the controller has been unreachable, or 0 while connected. `moved(url)` is
+    `outage_s()` returns how long the controller has been unreachable, or 0 while connected. `moved(url)` is
     called when the controller has a new address.
     """
 
     def __init__(
-        self, config: AgentConfig, away_s: Callable[[], float], moved: Callable[[str], None]
+        self, config: AgentConfig, outage_s: Callable[[], float], moved: Callable[[str], None]
     ) -> None:
         self._config = config
         self._folder = config.run_dir / f"deputy-{config.node}"
-        self._away_s, self._moved = away_s, moved
-        self._deputy = Deputy(config.node)
+        self._outage_s, self._moved = outage_s, moved
+        self._voter = Deputy(config.node)
         self._lines: list[str] = []  # one per ledger entry
         # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
         self._stale = False  # whether the state file is out of date
-        self._about: dict[
+        self._settings: dict[
             str, Any
         ] = {}  # kit (failover state), addresses and after_s from the latest request
-        self.news: ControllerMoved | None = None
+        self.latest_move: ControllerMoved | None = None
 
     def serve(self, questions: Questions, peers: Peers) -> None:
         """Register the handlers for requests from the controller and from other nodes."""
         questions.add("keep_ledger", self.keep)
-        peers.about_controller = self.answer
+        peers.on_failover_message = self.answer
 
     # ---- ledger replica ----
 
-    def _recall(self) -> None:
+    def _load_saved(self) -> None:
         """Load the state saved by this node's previous agent. The node is not a voter until it is added
         again.
         """
-        self.news = where_moved(self._config.run_dir)
+        self.latest_move = where_moved(self._config.run_dir)
         try:
             state = json.loads((self._folder / STATE).read_text())
             promise = Promise(**{**state["promise"], "seats": ()})
@@ -89,8 +89,8 @@ class DeputyDesk:
         except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
             log.error("cannot read the ledger replica in %s: %s", self._folder, error)
             return
-        self._deputy, self._lines, self._written = Deputy(self._config.node, promise, hashes), lines, None
-        self._about = dict(state["about"])
+        self._voter, self._lines, self._written = Deputy(self._config.node, promise, hashes), lines, None
+        self._settings = dict(state["about"])
 
     async def keep(self, about: Mapping[str, Any]) -> bytes:
         """Handle the "keep_ledger" RPC. Raises OSError if a change of term or vote cannot be persisted.
@@ -101,41 +101,45 @@ class DeputyDesk:
         """
         if self._config.host_controller is None:
             raise WireError("this node cannot host a controller")
-        order = from_json(about["order"])
-        if not isinstance(order, AppendEntries) or len(order.hashes) != len(about["entries"]):
+        request = from_json(about["order"])
+        if not isinstance(request, AppendEntries) or len(request.hashes) != len(about["entries"]):
             raise WireError("malformed request to append ledger entries")
-        told = {key: about[key] for key in ("kit", "addresses", "after_s")}
-        if told["kit"] is None:  # unchanged
-            told["kit"] = self._about["kit"]
-        promise = self._deputy.promise
-        before, followed = asdict(promise), (promise.ledger, promise.term, promise.vote)
-        kept = self._deputy.keep(order)
-        promise = self._deputy.promise
-        promised = followed != (promise.ledger, promise.term, promise.vote)
+        settings = {key: about[key] for key in ("kit", "addresses", "after_s")}
+        if settings["kit"] is None:  # unchanged
+            settings["kit"] = self._settings["kit"]
+        promise = self._voter.promise
+        before, previous = asdict(promise), (promise.ledger, promise.term, promise.vote)
+        reply = self._voter.keep(request)
+        promise = self._voter.promise
+        term_changed = previous != (promise.ledger, promise.term, promise.vote)
         self._stale |= before != asdict(promise)
-        self._take(order, kept, [json.dumps(entry) + "\n" for entry in about["entries"]])
+        self._apply(request, reply, [json.dumps(entry) + "\n" for entry in about["entries"]])
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._stale |= told != self._about
-            self._about = told
+            self._stale |= settings != self._settings
+            self._settings = settings
             if self._stale:
                 self._write_state()
-            promised = False
+            term_changed = False
             self._write_entries()
         except OSError as error:
-            if promised:
-                self._deputy.give_up_seat()  # the persisted state differs from what was accepted
+            if term_changed:
+                self._voter.give_up_seat()  # the persisted state differs from what was accepted
                 self._lines, self._written = [], None
                 raise
             log.debug("the ledger replica is held in memory only: %s", error)
-            kept = replace(kept, written=False)
-        return encode(kept)
+            reply = replace(reply, written=False)
+        return encode(reply)
 
-    def _take(self, order: AppendEntries, kept: AppendEntriesReply, new: list[str]) -> None:
+    def _apply(self, request: AppendEntries, reply: AppendEntriesReply, new: list[str]) -> None:
         """Update the in-memory lines to match the entries that the follower accepted."""
-        length = len(self._deputy.hashes)
-        lines = [*self._lines[: order.after], *new, *self._lines[order.after + len(new) :]] if kept.ok else []
-        lines = lines[:length] if kept.ok else self._lines[:length]
+        length = len(self._voter.hashes)
+        lines = (
+            [*self._lines[: request.after], *new, *self._lines[request.after + len(new) :]]
+            if reply.ok
+            else []
+        )
+        lines = lines[:length] if reply.ok else self._lines[:length]
         if self._written is not None and lines[: self._written] != self._lines[: self._written]:
             self._written = None
         self._lines = lines
@@ -151,23 +155,23 @@ class DeputyDesk:
         self._written = len(self._lines)
 
     def _write_state(self) -> None:
-        state = {"promise": asdict(self._deputy.promise), "about": self._about}
+        state = {"promise": asdict(self._voter.promise), "about": self._settings}
         _replace(self._folder / STATE, json.dumps(state))
         self._stale = False
 
-    def _is_written(self, before: Promise) -> bool:
+    def _persist_vote(self, before: Promise) -> bool:
         """Persist the voting state. If that fails, restore `before` and return False."""
         try:
             self._write_state()
         except OSError as error:
             log.error("cannot persist a vote for the next controller: %s", error)
-            self._deputy.promise = before
+            self._voter.promise = before
             return False
         return True
 
     def resign(self, *, over: bool) -> None:
         """Stop voting. If `over`, the job has ended and the replica is deleted too."""
-        self._deputy.give_up_seat()
+        self._voter.give_up_seat()
         self._lines, self._written = [], None
         if over:
             (self._config.run_dir / MOVED).unlink(missing_ok=True)
@@ -181,16 +185,16 @@ class DeputyDesk:
         """Return the reply to another agent's failover message. Raises WireError for any other message."""
         match message:
             case RequestVote():
-                alone = self._away_s() >= float(self._about.get("after_s", 0)) / 2 > 0
-                before = replace(self._deputy.promise)
-                given = self._deputy.votes_for(message, alone=alone, now_s=time.monotonic())
-                return RequestVoteReply(given=given and (message.trial or self._is_written(before)))
+                alone = self._outage_s() >= float(self._settings.get("after_s", 0)) / 2 > 0
+                before = replace(self._voter.promise)
+                given = self._voter.votes_for(message, alone=alone, now_s=time.monotonic())
+                return RequestVoteReply(given=given and (message.trial or self._persist_vote(before)))
             case LeaderQuery():
-                known = self.news is not None and self.news.job == message.job
-                return self.news if known else ControllerMoved(job=message.job, term=0, url="")
+                known = self.latest_move is not None and self.latest_move.job == message.job
+                return self.latest_move if known else ControllerMoved(job=message.job, term=0, url="")
             case ControllerMoved():
-                if self.news is None or message.term > self.news.term:
-                    self.news = message
+                if self.latest_move is None or message.term > self.latest_move.term:
+                    self.latest_move = message
                     if not self._config.embedded:  # an embedded agent exits with the replaced controller
                         self._moved(message.url)
                     with contextlib.suppress(OSError):  # for the next agent on this node
@@ -202,35 +206,35 @@ class DeputyDesk:
 
     async def run(self) -> None:
         """Start an election whenever the controller has been unreachable for too long. Runs until cancelled."""
-        self._recall()
+        self._load_saved()
         while True:
-            await asyncio.sleep(LOOK_S)
-            if not self._deputy.seated or self._away_s() < float(self._about["after_s"]):
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if not self._voter.seated or self._outage_s() < float(self._settings["after_s"]):
                 continue
-            await asyncio.sleep(random.uniform(0, SPREAD_S))  # all followers time out together
-            if self._deputy.is_bound(time.monotonic()) or not self._away_s():
+            await asyncio.sleep(random.uniform(0, ELECTION_JITTER_S))  # all followers time out together
+            if self._voter.is_bound(time.monotonic()) or not self._outage_s():
                 continue
             try:
-                if await self._wins(trial=True) and await self._wins(trial=False):
-                    await self._take_office()
+                if await self._run_ballot(trial=True) and await self._run_ballot(trial=False):
+                    await self._become_leader()
             except OSError as error:
                 log.error("this node cannot take over as controller: %s", error)
             await asyncio.sleep(random.uniform(0.5, 2.0))  # random backoff breaks ties between candidates
 
-    async def _wins(self, *, trial: bool) -> bool:
-        seats = self._deputy.promise.seats
-        before = replace(self._deputy.promise)
-        ballot = self._deputy.ballot(trial=trial)
-        if not trial and not self._is_written(before):
+    async def _run_ballot(self, *, trial: bool) -> bool:
+        seats = self._voter.promise.seats
+        before = replace(self._voter.promise)
+        ballot = self._voter.ballot(trial=trial)
+        if not trial and not self._persist_vote(before):
             return False
-        others = [self._about["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
-        votes = await asyncio.gather(*(self._ask(peer, ballot) for peer in others if peer))
-        promise = self._deputy.promise
+        others = [self._settings["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
+        votes = await asyncio.gather(*(self._request_vote(peer, ballot) for peer in others if peer))
+        promise = self._voter.promise
         # This node may have accepted another leader in a later term while the votes were pending.
-        stands = trial or (promise.term, promise.vote) == (ballot.term, ballot.seat)
-        return stands and 1 + sum(votes) >= majority(seats)
+        still_candidate = trial or (promise.term, promise.vote) == (ballot.term, ballot.seat)
+        return still_candidate and 1 + sum(votes) >= majority(seats)
 
-    async def _ask(self, peer: str, ballot: RequestVote) -> bool:
+    async def _request_vote(self, peer: str, ballot: RequestVote) -> bool:
         config = self._config
         try:
             answer = await call(
@@ -244,18 +248,23 @@ class DeputyDesk:
             return False
         return isinstance(answer, RequestVoteReply) and answer.given
 
-    async def _take_office(self) -> None:
+    async def _become_leader(self) -> None:
         """Write the ledger and failover state for the new controller, then start it."""
-        host, config, promise = self._config.host_controller, self._config, self._deputy.promise
+        host, config, promise = self._config.host_controller, self._config, self._voter.promise
         assert host is not None
-        estate = config.run_dir / f"controller-{promise.term}-{config.node}"
-        estate.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(estate / ENTRIES, "".join(self._lines))
-        left = {"seat": config.node, "term": promise.term, "seats": promise.seats, "kit": self._about["kit"]}
-        left |= {"advertise": config.advertise, "gone_since_s": time.monotonic() - self._away_s()}
-        _replace(estate / ESTATE, json.dumps(left))
+        state_dir = config.run_dir / f"controller-{promise.term}-{config.node}"
+        state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+        _replace(state_dir / ENTRIES, "".join(self._lines))
+        failover_state = {
+            "seat": config.node,
+            "term": promise.term,
+            "seats": promise.seats,
+            "kit": self._settings["kit"],
+        }
+        failover_state |= {"advertise": config.advertise, "gone_since_s": time.monotonic() - self._outage_s()}
+        _replace(state_dir / ESTATE, json.dumps(failover_state))
         self.resign(over=False)
-        await host(estate)
+        await host(state_dir)
 
 
 def where_moved(run_dir: Path) -> ControllerMoved | None:
@@ -268,6 +277,6 @@ def where_moved(run_dir: Path) -> ControllerMoved | None:
 
 
 def _replace(path: Path, text: str) -> None:
-    draft = path.with_name(f".{path.name}.new")
-    draft.write_text(text)
-    draft.rename(path)
+    temporary = path.with_name(f".{path.name}.new")
+    temporary.write_text(text)
+    temporary.rename(path)

@@ -36,8 +36,8 @@ from keepstep.core.job.batching import alike, joined
 from keepstep.wire.messages import TOLD_AGAIN, Answer
 
 LIMIT = 10_000
-JOIN_S = 0.005  # batching window: the ranks of a node recover from a failure together
-_INFORM = (
+BATCH_WINDOW_S = 0.005  # batching window: the ranks of a node recover from a failure together
+_INFORMATIONAL = (
     HealthSeen,
     Answer,
     FingerprintTaken,
@@ -65,7 +65,7 @@ class Outbox:
 
     def put(self, event: Event | Answer | HealthSeen) -> None:
         if isinstance(event, NodeProgressed):
-            event = self._with_older(event)
+            event = self._merge_progress(event)
             self._progress = self._next
         self._events[self._next] = event
         self._next += 1
@@ -85,7 +85,7 @@ class Outbox:
         return next(iter(self._events.items()))
 
     async def next(
-        self, node: str, others_s: float = JOIN_S
+        self, node: str, others_s: float = BATCH_WINDOW_S
     ) -> tuple[list[int], Event | Answer | HealthSeen]:
         """Return the oldest event, batched with the matching events of other workers that follow it.
 
@@ -114,7 +114,7 @@ class Outbox:
         for ticket in tickets:
             self._forget(ticket)
 
-    def _with_older(self, event: NodeProgressed) -> NodeProgressed:
+    def _merge_progress(self, event: NodeProgressed) -> NodeProgressed:
         """Merge the pending progress report into the new one."""
         if self._progress is None:
             return event
@@ -129,7 +129,7 @@ class Outbox:
         victim = self._progress
         if victim is None:
             victim = next(
-                (ticket for ticket, event in self._events.items() if isinstance(event, _INFORM)), None
+                (ticket for ticket, event in self._events.items() if isinstance(event, _INFORMATIONAL)), None
             )
         if victim is not None:
             self._forget(victim)
@@ -141,39 +141,39 @@ class Outbox:
             self._progress = None
 
 
-_OF_A_GENERATION = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
+_GENERATION_EVENTS = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
 
 
 # Events that still matter after a worker has exited, and how many of them to keep.
-_LAST_WORDS = (ScriptFailed, ScriptEnded, UsageRejected)
-_KEPT_OF_THE_DEAD = 64
+_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected)
+_MAX_EXIT_REASONS = 64
 
 
-class Said:
+class ResendBuffer:
     """Keeps the latest event of each type per worker, for resending after a reconnect."""
 
     def __init__(self) -> None:
         self._events: OrderedDict[tuple[int, type], Event] = OrderedDict()
 
-    def note(self, event: Event) -> None:
+    def record(self, event: Event) -> None:
         """Keep a worker's event if it is of a type that must not be lost."""
         if isinstance(event, TOLD_AGAIN):
             key = (event.worker, type(event))
             self._events[key] = event
             self._events.move_to_end(key)
 
-    def again(self, generation: int | None) -> list[Event]:
+    def pending(self, generation: int | None) -> list[Event]:
         """Return the events to resend, oldest first, skipping those of other generations."""
         return [
             event
             for event in self._events.values()
-            if not isinstance(event, _OF_A_GENERATION) or event.generation == generation
+            if not isinstance(event, _GENERATION_EVENTS) or event.generation == generation
         ]
 
     def ended(self, worker: int) -> None:
         """Drop the events of an exited worker, except those that explain its exit."""
         for key in [key for key in self._events if key[0] == worker]:
-            if not issubclass(key[1], _LAST_WORDS):
+            if not issubclass(key[1], _EXIT_REASONS):
                 del self._events[key]
-        for key in [key for key in self._events if issubclass(key[1], _LAST_WORDS)][:-_KEPT_OF_THE_DEAD]:
+        for key in [key for key in self._events if issubclass(key[1], _EXIT_REASONS)][:-_MAX_EXIT_REASONS]:
             del self._events[key]

@@ -14,10 +14,10 @@ from keepstep.errors import KeepstepError
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import Answer, Ask
 
-Answerer = Callable[[Mapping[str, Any]], Awaitable[bytes]]
+Handler = Callable[[Mapping[str, Any]], Awaitable[bytes]]
 
 ANSWER_TIMEOUT_S = 30.0
-MAX_AT_ONCE = 16
+MAX_CONCURRENT = 16
 MAX_ANSWER_BYTES = MAX_FRAME_BYTES // 2  # a reply is sent as base64 in a single frame
 
 log = logging.getLogger(__name__)
@@ -27,15 +27,15 @@ class Questions:
     """The agent's RPC handlers. Register them before the agent connects."""
 
     def __init__(self) -> None:
-        self._answerers: dict[str, Answerer] = {}
+        self._handlers: dict[str, Handler] = {}
         self._running = 0
 
-    def add(self, what: str, answerer: Answerer) -> None:
+    def add(self, what: str, handler: Handler) -> None:
         """Register the handler for `what`. A handler may raise KeepstepError or OSError with a one-line
         message.
         """
-        assert what not in self._answerers, f"{what} already has a handler"
-        self._answerers[what] = answerer
+        assert what not in self._handlers, f"{what} already has a handler"
+        self._handlers[what] = handler
 
     async def serve(self, ask: Ask, send: Callable[[Answer], None]) -> None:
         """Handle an RPC and pass the reply to `send`, unless the caller wants none."""
@@ -45,14 +45,14 @@ class Questions:
 
     async def answer(self, ask: Ask) -> Answer:
         """Return the reply within ANSWER_TIMEOUT_S. Failures are returned as replies too."""
-        answerer = self._answerers.get(ask.what)
-        if answerer is None:
+        handler = self._handlers.get(ask.what)
+        if handler is None:
             return Answer(request=ask.request, ok=False, detail=f"this agent does not support {ask.what!r}")
-        if self._running >= MAX_AT_ONCE:
+        if self._running >= MAX_CONCURRENT:
             return Answer(request=ask.request, ok=False, detail="this agent has too many concurrent requests")
         self._running += 1
         try:
-            data = await asyncio.wait_for(answerer(ask.about), ANSWER_TIMEOUT_S)
+            data = await asyncio.wait_for(handler(ask.about), ANSWER_TIMEOUT_S)
         except TimeoutError:
             return Answer(request=ask.request, ok=False, detail=f"timed out after {ANSWER_TIMEOUT_S:g} s")
         except (KeepstepError, OSError, ValueError, KeyError, TypeError) as error:

@@ -48,19 +48,19 @@ def node_files(run_dir: Path, folder: Path) -> Iterator[tuple[Path, str]]:
     own = [path for path in folder.rglob("*") if path.is_file() and not path.is_symlink()]
     for path in sorted(own, key=lambda path: (path.suffix == ".tail", path)):
         yield path, str(path.relative_to(folder))
-    for relative in _folders_told(folder / "node.json"):
+    for relative in _worker_folders(folder / "node.json"):
         for path in sorted((run_dir / relative).glob("*")):
             if path.is_file() and not path.is_symlink():
                 yield path, f"{Path(relative).name}/{path.name}"
 
 
-def _folders_told(summary: Path) -> list[str]:
+def _worker_folders(summary: Path) -> list[str]:
     try:
         folders: dict[str, list[str]] = json.loads(summary.read_text()).get("folders", {})
     except (OSError, ValueError):
         return []
-    told = [name for names in folders.values() for name in names]
-    return [name for name in told if re.fullmatch(r"evidence/worker-\d+-\d+", name)]
+    listed = [name for names in folders.values() for name in names]
+    return [name for name in listed if re.fullmatch(r"evidence/worker-\d+-\d+", name)]
 
 
 class Archive:

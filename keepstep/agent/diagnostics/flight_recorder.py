@@ -13,23 +13,23 @@ from keepstep.errors import WireError
 from keepstep.wire.flight_recorder import Call, GroupLog, Ring, read, ring_path
 
 # Per group, how many of the latest calls and of the older unfinished calls are sent to the controller.
-TOLD_CALLS = 16
-TOLD_OPEN_CALLS = 16
+REPORTED_CALLS = 16
+REPORTED_OPEN_CALLS = 16
 
 
-class Rings:
+class FlightRecorders:
     """Opens flight recorders on demand. `segment_path` returns a worker's segment path, or None if it is
     gone.
     """
 
-    def __init__(self, page_path: Callable[[int], str | None]) -> None:
-        self._page_path = page_path
+    def __init__(self, segment_path: Callable[[int], str | None]) -> None:
+        self._segment_path = segment_path
         self._opened: dict[int, Ring] = {}
 
     def copy(self, worker: int) -> bytes:
         """Return a snapshot of a worker's flight recorder, or empty bytes if it has none."""
-        ring = self._opened.get(worker) or self._open(worker)
-        return ring.copy() if ring is not None else b""
+        recorder = self._opened.get(worker) or self._open(worker)
+        return recorder.copy() if recorder is not None else b""
 
     def forget_all_but(self, workers: set[int]) -> None:
         """Unmap the flight recorders of all other workers."""
@@ -37,15 +37,15 @@ class Rings:
             self._opened.pop(number).close()
 
     def _open(self, worker: int) -> Ring | None:
-        path = self._page_path(worker)
+        path = self._segment_path(worker)
         if path is None:
             return None
         try:
-            ring = Ring.open(ring_path(path))
+            recorder = Ring.open(ring_path(path))
         except (OSError, WireError):
             return None
-        self._opened[worker] = ring
-        return ring
+        self._opened[worker] = recorder
+        return recorder
 
 
 def monotonic_offset_s() -> float:
@@ -53,7 +53,7 @@ def monotonic_offset_s() -> float:
     return time.time() - time.monotonic()
 
 
-def in_full(copied: bytes, offset_s: float) -> list[dict[str, Any]]:
+def detailed_groups(raw: bytes, offset_s: float) -> list[dict[str, Any]]:
     """Return every group with all its recorded calls, for a human-readable file."""
     return [
         {
@@ -61,21 +61,21 @@ def in_full(copied: bytes, offset_s: float) -> list[dict[str, Any]]:
             "size": log.size,
             "rank_in_group": log.group_rank,
             "identity": log.identity,
-            "calls": [_call_in_full(call, offset_s) for call in log.calls],
+            "calls": [_call_details(call, offset_s) for call in log.calls],
         }
-        for log in read(copied)
+        for log in read(raw)
     ]
 
 
-def for_comparison(copied: bytes, generation: int) -> list[dict[str, Any]]:
+def for_comparison(raw: bytes, generation: int) -> list[dict[str, Any]]:
     """Return the call counts and latest calls of one generation, which the controller compares across ranks."""
-    return [_group_brief(log, generation) for log in read(copied)]
+    return [_group_brief(log, generation) for log in read(raw)]
 
 
 def _group_brief(log: GroupLog, generation: int) -> dict[str, Any]:
     calls = [call for call in log.calls if call.generation == generation]
-    newest = calls[-TOLD_CALLS:]
-    unended = [call for call in calls[:-TOLD_CALLS] if _is_open(call)][:TOLD_OPEN_CALLS]
+    newest = calls[-REPORTED_CALLS:]
+    unfinished = [call for call in calls[:-REPORTED_CALLS] if _is_open(call)][:REPORTED_OPEN_CALLS]
     return {
         "identity": log.identity,
         "label": log.label,
@@ -84,7 +84,7 @@ def _group_brief(log: GroupLog, generation: int) -> dict[str, Any]:
         "entered": log.entered(generation),
         "calls": [
             [call.sequence, call.operation, call.bytes, _is_open(call), call.peer]
-            for call in (*unended, *newest)
+            for call in (*unfinished, *newest)
         ],
     }
 
@@ -93,8 +93,8 @@ def _is_open(call: Call) -> bool:
     return call.failed or not call.ended_ns
 
 
-def _call_in_full(call: Call, offset_s: float) -> dict[str, Any]:
-    told: dict[str, Any] = {
+def _call_details(call: Call, offset_s: float) -> dict[str, Any]:
+    details: dict[str, Any] = {
         "sequence": call.sequence,
         "operation": call.operation,
         "bytes": call.bytes,
@@ -103,7 +103,7 @@ def _call_in_full(call: Call, offset_s: float) -> dict[str, Any]:
         "state": "failed" if call.failed else "ended" if call.ended_ns else "not seen to end",
     }
     if call.ended_ns:
-        told["lasted_s"] = round((call.ended_ns - call.entered_ns) / 1e9, 6)
+        details["lasted_s"] = round((call.ended_ns - call.entered_ns) / 1e9, 6)
     if call.peer is not None:
-        told["peer"] = call.peer
-    return told
+        details["peer"] = call.peer
+    return details

@@ -61,13 +61,13 @@ def host(*folders: Path) -> dict[str, Any]:
     for kind in ("cpu", "memory", "io"):
         if pressure := _lines(f"/proc/pressure/{kind}"):
             found[f"{kind}_pressure"] = pressure
-    heat = {}
+    temperatures = {}
     for zone in sorted(Path("/sys/class/thermal").glob("thermal_zone*"))[:64]:
         with contextlib.suppress(OSError, ValueError):
             name = (zone / "type").read_text().strip()
-            heat[f"{zone.name} {name}"] = int((zone / "temp").read_text()) / 1000
-    if heat:
-        found["heat_celsius"] = heat
+            temperatures[f"{zone.name} {name}"] = int((zone / "temp").read_text()) / 1000
+    if temperatures:
+        found["heat_celsius"] = temperatures
     for folder in folders:
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(folder)

@@ -21,24 +21,34 @@ from typing import Any
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.rpc import Questions
 from keepstep.agent.diagnostics import bundle, host_dump, stacks
-from keepstep.agent.diagnostics.flight_recorder import Rings, for_comparison, in_full, monotonic_offset_s
+from keepstep.agent.diagnostics.flight_recorder import (
+    FlightRecorders,
+    detailed_groups,
+    for_comparison,
+    monotonic_offset_s,
+)
 from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, Evidence, describe_status, tail_of_lines
+from keepstep.agent.diagnostics.worker_dump import (
+    DEADLINE_S,
+    WorkerDiagnostics,
+    describe_status,
+    tail_of_lines,
+)
 from keepstep.agent.logs.files import STREAMS, log_path
-from keepstep.agent.logs.index import LogTimes
+from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import query_from, read_batch
 from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
 from keepstep.wire.flight_recorder import waited_ns
 
 # Stacks are requested from a worker that has been in one collective for longer than this.
 LONG_WAIT_S = 0.3
-NOTE_DELAY_S = 0.05
-KEPT_MOMENTS = 4
+DEATH_DUMP_DELAY_S = 0.05
+MAX_SNAPSHOTS = 4
 LOG_TAIL_BYTES = 16 << 10
 FRESH_S = 2.0  # a snapshot taken before killing a suspect is reused for this long
 _WAITING_PHASES = frozenset({"GATE", "WAITING"})
@@ -47,7 +57,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
-class Stand:
+class WorkerSnapshot:
     """One worker's state. `dump_from` is the offset of its requested stack dump, or None if not requested."""
 
     worker: int
@@ -59,7 +69,7 @@ class Stand:
     collectives: int
     waited_s: float
     state: str
-    ring: bytes
+    flight_recorder: bytes
     stacks_file: Path
     loop_exit_step: int | None = None
     dump_from: int | None = None
@@ -68,16 +78,16 @@ class Stand:
 
 
 @dataclass(slots=True, kw_only=True)
-class Moment:
+class NodeSnapshot:
     """The state of this node's ranks at the end of a generation. `offset_s` is Unix minus monotonic time."""
 
     generation: int
     taken_s: float
     offset_s: float
-    stands: list[Stand] = field(default_factory=list)
+    entries: list[WorkerSnapshot] = field(default_factory=list)
 
 
-class Witness:
+class IncidentDiagnostics:
     """Serves the controller's RPCs for incident diagnostics and logs.
 
     The job's secrets must be added to `redactor` before the first worker starts.
@@ -86,41 +96,43 @@ class Witness:
     def __init__(
         self,
         config: AgentConfig,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         questions: Questions,
     ) -> None:
         node, run_dir = config.node, config.run_dir.absolute()
         self.redactor = Redactor(config.token)
         self.redactor.learn(os.environ)
-        rings = Rings(lambda number: None if (page := workers.page_of(number)) is None else page.path)
-        self.evidence = Evidence(run_dir, self.redactor, rings)
-        self.log_times = LogTimes(node, run_dir, lambda: [(w.number, w.slot) for w in workers.living()])
+        recorders = FlightRecorders(
+            lambda number: None if (segment := workers.segment_of(number)) is None else segment.path
+        )
+        self.worker_dumps = WorkerDiagnostics(run_dir, self.redactor, recorders)
+        self.log_indexer = LogIndexer(node, run_dir, lambda: [(w.number, w.slot) for w in workers.living()])
         self._node = node
         self._run_dir = run_dir
         self._workers = workers
         self._announcements = announcements
-        self._rings = rings
-        self._moments: dict[int, Moment] = {}
+        self._recorders = recorders
+        self._snapshots: dict[int, NodeSnapshot] = {}
         self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
         self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without diagnostics files yet
-        self._told_in: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
-        questions.add("evidence", self._answer)
+        self._incident_of: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
+        questions.add("evidence", self._collect)
         questions.add("evidence-files", self._files)
         questions.add("logs", self._logs)
         questions.add("last-lines", self._last_lines)
-        questions.add("stands", self._stands)
+        questions.add("stands", self._rank_states)
         questions.add("loop-exits", self._loop_exits)
-        questions.add("waited-for", self._hear_waited_for)
+        questions.add("waited-for", self._mark_waited_for)
 
     def announced(self, announce: Announce) -> None:
         """Snapshot the ranks and mark the log offsets before the workers receive a new generation."""
         newest = self._announcements.generation
         if newest is not None and announce.generation.number > newest:
-            moment = self._moments.get(newest)
-            if moment is None or time.time() - moment.taken_s > FRESH_S:
-                self.freeze()
-        self.log_times.announced(announce.generation)
+            node_snapshot = self._snapshots.get(newest)
+            if node_snapshot is None or time.time() - node_snapshot.taken_s > FRESH_S:
+                self.snapshot()
+        self.log_indexer.announced(announce.generation)
 
     def about_to_kill(self, worker: Worker, reason: str) -> None:
         """Snapshot the ranks before a suspect is killed, since its death unblocks those waiting for it."""
@@ -129,17 +141,17 @@ class Witness:
         if newest is None or worker.suspected_since_s is None:
             return
         if newest.generation.rank_of(worker.number) is not None:
-            self.freeze()
+            self.snapshot()
 
     def ended(self, worker: int, status: int | None) -> None:
         """Record a worker's exit in its log index."""
         # Prefer the kill reason: "SIGKILL" would look like a failure when the rank only migrated.
-        self.log_times.ended(worker, self._killed.pop(worker, "") or describe_status(status))
+        self.log_indexer.ended(worker, self._killed.pop(worker, "") or describe_status(status))
 
-    async def note_death(self, worker: Worker, event: WorkerExited) -> None:
+    async def record_death(self, worker: Worker, event: WorkerExited) -> None:
         """Save diagnostics for a worker that died unexpectedly."""
         self._unwritten[worker.number] = worker, event
-        await asyncio.sleep(NOTE_DELAY_S)  # let recovery start first
+        await asyncio.sleep(DEATH_DUMP_DELAY_S)  # let recovery start first
         self._write_death(worker.number)
 
     def _write_death(self, number: int) -> None:
@@ -147,55 +159,57 @@ class Witness:
             return
         worker, event = self._unwritten.pop(number)
         try:
-            self.evidence.of_dead(worker, event)
+            self.worker_dumps.dump_dead(worker, event)
         except OSError as error:
             log.error("cannot save diagnostics for worker %s: %s", worker.number, error)
 
-    def freeze(self) -> Moment | None:
+    def snapshot(self) -> NodeSnapshot | None:
         """Snapshot the ranks of the latest generation. Takes well under a millisecond per worker."""
         newest = self._announcements.newest
         if newest is None:
             return None
         generation = newest.generation
-        moment = Moment(generation=generation.number, taken_s=time.time(), offset_s=monotonic_offset_s())
+        node_snapshot = NodeSnapshot(
+            generation=generation.number, taken_s=time.time(), offset_s=monotonic_offset_s()
+        )
         for worker in self._workers:
             rank = generation.rank_of(worker.number)
             if rank is not None:
-                moment.stands.append(self._stand(worker, rank))
-        self._rings.forget_all_but({worker.number for worker in self._workers})
-        self._moments[generation.number] = moment
-        while len(self._moments) > KEPT_MOMENTS:
-            del self._moments[min(self._moments)]
-        return moment
+                node_snapshot.entries.append(self._snapshot_worker(worker, rank))
+        self._recorders.forget_all_but({worker.number for worker in self._workers})
+        self._snapshots[generation.number] = node_snapshot
+        while len(self._snapshots) > MAX_SNAPSHOTS:
+            del self._snapshots[min(self._snapshots)]
+        return node_snapshot
 
-    async def _answer(self, about: Mapping[str, Any]) -> bytes:
+    async def _collect(self, about: Mapping[str, Any]) -> bytes:
         """Handle "evidence" {incident, generation, reason, victims}: write the files and return a JSON
         summary.
         """
         incident, generation = int(about["incident"]), int(about["generation"])
         deadline = time.monotonic() + DEADLINE_S
-        moment = self._moments.get(generation)
-        if moment is None and generation == self._announcements.generation:
-            moment = self.freeze()  # no newer generation yet, so the ranks have not moved on
+        node_snapshot = self._snapshots.get(generation)
+        if node_snapshot is None and generation == self._announcements.generation:
+            node_snapshot = self.snapshot()  # no newer generation yet, so the ranks have not moved on
         _, (device_text, devices_from) = await asyncio.gather(
-            self._collect_stacks(moment, deadline), host_dump.devices(DEADLINE_S)
+            self._collect_stacks(node_snapshot, deadline), host_dump.devices(DEADLINE_S)
         )
-        stands = [] if moment is None else moment.stands
-        numbers = {stand.worker for stand in stands} | {worker.number for worker in self._workers}
+        entries = [] if node_snapshot is None else node_snapshot.entries
+        numbers = {entry.worker for entry in entries} | {worker.number for worker in self._workers}
         victims = set(about.get("victims", numbers))
         for number in victims:  # recovery can be faster than NOTE_DELAY_S
             self._write_death(number)
         # A rank that failed after the request was sent belongs to the next incident.
-        members = {stand.worker for past in self._moments.values() for stand in past.stands}
+        members = {entry.worker for past in self._snapshots.values() for entry in past.entries}
         members |= {number for number in numbers if self._announcements.rank_of(number) is not None}
         numbers -= members - victims
         folders = {
             number: [
                 folder
-                for folder in self.evidence.folders(number)
+                for folder in self.worker_dumps.folders(number)
                 # Dead workers stay listed for a while. Assign their files to the first incident that reports
                 # them.
-                if self._told_in.setdefault(folder, incident) == incident
+                if self._incident_of.setdefault(folder, incident) == incident
             ]
             for number in sorted(numbers)
         }
@@ -204,12 +218,12 @@ class Witness:
             "incident": incident,
             "generation": generation,
             "reason": self.redactor.clean_text(str(about.get("reason", ""))),
-            "taken_s": None if moment is None else moment.taken_s,
-            "workers": [self._told(stand, generation) for stand in stands],
+            "taken_s": None if node_snapshot is None else node_snapshot.taken_s,
+            "workers": [self._summarize(entry, generation) for entry in entries],
             "folders": {number: found for number, found in folders.items() if found},
             "devices_from": devices_from,
         }
-        return await asyncio.to_thread(self._write, incident, moment, summary, device_text)
+        return await asyncio.to_thread(self._write, incident, node_snapshot, summary, device_text)
 
     async def _files(self, about: Mapping[str, Any]) -> bytes:
         """Handle "evidence-files" {incident}: return this node's files as a size-limited .tar.gz."""
@@ -217,112 +231,116 @@ class Witness:
 
     async def _logs(self, about: Mapping[str, Any]) -> bytes:
         """Handle "logs" (`Query` fields and cursors): return one batch of lines as JSON."""
-        self.log_times.turn()
+        self.log_indexer.poll()
         query, cursors = query_from(about), {str(k): int(v) for k, v in dict(about["cursors"]).items()}
         batch = await asyncio.to_thread(read_batch, self._run_dir, query, cursors)
-        told = {
+        reply = {
             "lines": [line.to_list() for line in batch.lines],
             "cursors": batch.cursors,
             "more": batch.more,
         }
-        return json.dumps(told).encode()
+        return json.dumps(reply).encode()
 
     async def _last_lines(self, _: Mapping[str, Any]) -> bytes:
         """Handle "last-lines": return the log tails as a JSON list, or empty bytes if there are none."""
-        self.log_times.turn()
+        self.log_indexer.poll()
         lines = await asyncio.to_thread(last_lines, self._run_dir, self._node, self.redactor)
         return json.dumps([line.to_list() for line in lines]).encode() if lines else b""
 
     # ---- stall detection ----
 
-    async def _hear_waited_for(self, about: Mapping[str, Any]) -> bytes:
+    async def _mark_waited_for(self, about: Mapping[str, Any]) -> bytes:
         """Handle "waited-for" {workers}: mark the workers that other nodes wait for, replacing older marks."""
         for number in about["workers"]:
             if (worker := self._workers.get(int(number))) is not None:
-                worker.waited_mark = worker.mark
+                worker.waited_marker = worker.progress_marker
         return b""
 
     async def _loop_exits(self, _: Mapping[str, Any]) -> bytes:
         """Handle "loop-exits": return the distinct steps at which ranks left the loop (null if still in it)."""
         members = [w for w in self._workers.living() if self._announcements.rank_of(w.number) is not None]
-        return json.dumps({"steps": list({worker.page.loop_exit_step for worker in members})}).encode()
+        return json.dumps({"steps": list({worker.segment.loop_exit_step for worker in members})}).encode()
 
-    async def _stands(self, about: Mapping[str, Any]) -> bytes:
+    async def _rank_states(self, about: Mapping[str, Any]) -> bytes:
         """Handle "stands": return the current state of this node's ranks as JSON, without requesting stacks."""
         newest = self._announcements.newest
-        stands = []
+        entries = []
         for worker in self._workers if newest is not None else ():
             assert newest is not None
             rank = newest.generation.rank_of(worker.number)
             if rank is not None:
-                stands.append(self._told(self._stand(worker, rank, ask=False), newest.generation.number))
-        return json.dumps({"node": self._node, "workers": stands}).encode()
+                entries.append(
+                    self._summarize(self._snapshot_worker(worker, rank, ask=False), newest.generation.number)
+                )
+        return json.dumps({"node": self._node, "workers": entries}).encode()
 
     # ---- snapshots ----
 
-    def _stand(self, worker: Worker, rank: int, *, ask: bool = True) -> Stand:
-        page, phase = worker.page, phase_name(worker.page)
-        phase_s = (time.monotonic_ns() - page.phase_since_ns) / 1e9
-        copied = self._rings.copy(worker.number)
-        waited_s = waited_ns(copied, time.monotonic_ns()) / 1e9 if copied else 0.0
+    def _snapshot_worker(self, worker: Worker, rank: int, *, ask: bool = True) -> WorkerSnapshot:
+        segment, phase = worker.segment, phase_name(worker.segment)
+        phase_s = (time.monotonic_ns() - segment.phase_since_ns) / 1e9
+        raw = self._recorders.copy(worker.number)
+        waited_s = waited_ns(raw, time.monotonic_ns()) / 1e9 if raw else 0.0
         if phase in _WAITING_PHASES:
             waited_s = max(waited_s, phase_s)
-        known = self.evidence.known.get(worker.number, {})
+        details = self.worker_dumps.summaries.get(worker.number, {})
         alive = worker.alive and worker.dying is None
-        stand = Stand(
+        entry = WorkerSnapshot(
             worker=worker.number,
             rank=rank,
-            alive=alive or "state" in known,  # a suspect was alive when it was sampled
-            step=page.step,
-            loop_exit_step=page.loop_exit_step,
+            alive=alive or "state" in details,  # a suspect was alive when it was sampled
+            step=segment.step,
+            loop_exit_step=segment.loop_exit_step,
             phase=phase,
             phase_s=phase_s,
-            collectives=page.collectives,
+            collectives=segment.collectives,
             waited_s=waited_s,
-            state=str(known.get("state", "")),
-            ring=copied,
+            state=str(details.get("state", "")),
+            flight_recorder=raw,
             stacks_file=worker.stacks,
-            stacks_from=str(known.get("stacks_from", "")),
+            stacks_from=str(details.get("stacks_from", "")),
         )
         if ask and alive and worker.suspected_since_s is None and waited_s > LONG_WAIT_S:
             before = stacks.size(worker.stacks)
             if stacks.ask(worker):
-                stand.dump_from = before
-        return stand
+                entry.dump_from = before
+        return entry
 
-    async def _collect_stacks(self, moment: Moment | None, deadline: float) -> None:
+    async def _collect_stacks(self, node_snapshot: NodeSnapshot | None, deadline: float) -> None:
         """Read the stack dumps that were requested for a snapshot."""
-        waiting = [] if moment is None else [s for s in moment.stands if s.dump_from is not None]
-        for stand in waiting:
-            assert stand.dump_from is not None
-            dumped = await stacks.settled(stand.stacks_file, stand.dump_from, deadline)
-            stand.stacks = self.redactor.clean(dumped).decode("utf-8", "backslashreplace")
-            stand.stacks_from = "faulthandler" if dumped else "nowhere: the worker did not respond"
+        waiting = (
+            [] if node_snapshot is None else [s for s in node_snapshot.entries if s.dump_from is not None]
+        )
+        for entry in waiting:
+            assert entry.dump_from is not None
+            dumped = await stacks.wait_for_dump(entry.stacks_file, entry.dump_from, deadline)
+            entry.stacks = self.redactor.clean(dumped).decode("utf-8", "backslashreplace")
+            entry.stacks_from = "faulthandler" if dumped else "nowhere: the worker did not respond"
 
-    def _told(self, stand: Stand, generation: int) -> dict[str, Any]:
-        known = self.evidence.known.get(stand.worker, {})
-        at = stacks.main_thread(stand.stacks) or str(known.get("main_thread", ""))
+    def _summarize(self, entry: WorkerSnapshot, generation: int) -> dict[str, Any]:
+        details = self.worker_dumps.summaries.get(entry.worker, {})
+        at = stacks.main_thread(entry.stacks) or str(details.get("main_thread", ""))
         return {
-            "worker": stand.worker,
-            "rank": stand.rank,
-            "alive": stand.alive,
-            "ended": known.get("ended", ""),
-            "step": stand.step,
-            "loop_exit_step": stand.loop_exit_step,
-            "phase": stand.phase,
-            "phase_s": round(stand.phase_s, 3),
-            "collectives": stand.collectives,
-            "waited_s": round(stand.waited_s, 3),
-            "state": stand.state,
+            "worker": entry.worker,
+            "rank": entry.rank,
+            "alive": entry.alive,
+            "ended": details.get("ended", ""),
+            "step": entry.step,
+            "loop_exit_step": entry.loop_exit_step,
+            "phase": entry.phase,
+            "phase_s": round(entry.phase_s, 3),
+            "collectives": entry.collectives,
+            "waited_s": round(entry.waited_s, 3),
+            "state": entry.state,
             "at": at,
-            "stacks_from": stand.stacks_from,
-            "groups": for_comparison(stand.ring, generation) if stand.ring else [],
+            "stacks_from": entry.stacks_from,
+            "groups": for_comparison(entry.flight_recorder, generation) if entry.flight_recorder else [],
         }
 
     # ---- files ----
 
     def _write(
-        self, incident: int, moment: Moment | None, summary: dict[str, Any], device_text: str
+        self, incident: int, node_snapshot: NodeSnapshot | None, summary: dict[str, Any], device_text: str
     ) -> bytes:
         folder = bundle.node_folder(self._run_dir, incident, self._node)
         shutil.rmtree(folder, ignore_errors=True)  # a repeated request replaces the earlier files
@@ -336,27 +354,27 @@ class Witness:
         (folder / "host.json").write_text(
             json.dumps(host_dump.host(self._run_dir, Path("/dev/shm")), indent=1) + "\n"
         )
-        for stand in [] if moment is None else moment.stands:
-            assert moment is not None
-            self._write_stand(folder / f"worker-{stand.worker}", stand, moment)
+        for entry in [] if node_snapshot is None else node_snapshot.entries:
+            assert node_snapshot is not None
+            self._write_worker(folder / f"worker-{entry.worker}", entry, node_snapshot)
         summary = {**summary, "folder": str(folder.relative_to(self._run_dir)), "notable": notable}
         (folder / "node.json").write_text(json.dumps(summary, indent=1) + "\n")
         return json.dumps(summary).encode()
 
-    def _write_stand(self, folder: Path, stand: Stand, moment: Moment) -> None:
+    def _write_worker(self, folder: Path, entry: WorkerSnapshot, node_snapshot: NodeSnapshot) -> None:
         folder.mkdir()
         counters = {
-            name: getattr(stand, name)
+            name: getattr(entry, name)
             for name in ("worker", "rank", "alive", "step", "phase", "phase_s", "collectives", "waited_s")
         }
-        counters |= {"generation": moment.generation, "taken_s": moment.taken_s}
+        counters |= {"generation": node_snapshot.generation, "taken_s": node_snapshot.taken_s}
         (folder / "counters.json").write_text(json.dumps(counters, indent=1) + "\n")
-        if stand.ring:
-            groups = in_full(stand.ring, moment.offset_s)
+        if entry.flight_recorder:
+            groups = detailed_groups(entry.flight_recorder, node_snapshot.offset_s)
             (folder / "collectives.json").write_text(json.dumps(groups, indent=1) + "\n")
-        if stand.stacks:
-            (folder / "stacks.txt").write_text(stand.stacks)
+        if entry.stacks:
+            (folder / "stacks.txt").write_text(entry.stacks)
         for stream in STREAMS:
-            data = tail_of_lines(log_path(self._run_dir, stand.worker, stream), LOG_TAIL_BYTES)
+            data = tail_of_lines(log_path(self._run_dir, entry.worker, stream), LOG_TAIL_BYTES)
             if data:
                 (folder / f"{stream}.tail").write_bytes(self.redactor.clean(data))

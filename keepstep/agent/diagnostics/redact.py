@@ -17,7 +17,7 @@ SECRET_NAME = re.compile(
 )
 # A shorter value is more likely a number or a flag, and redacting it would garble the text.
 MIN_SECRET_BYTES = 6
-HIDDEN = b"***"
+REDACTED = b"***"
 
 _URL = re.compile(rb"(?P<head>[a-z][a-z0-9+.-]{1,20}://)[^\s/@:]{0,200}:[^\s/@]{1,200}@", re.I)
 _BEARER = re.compile(rb"(?P<head>\bBearer\s+)[A-Za-z0-9._~+/=-]{6,}", re.I)
@@ -48,9 +48,9 @@ class Redactor:
         """Return `data` with secrets redacted."""
         for secret in self._secrets:
             if secret in data:
-                data = data.replace(secret, HIDDEN)
-        for shape in (_URL, _BEARER, _NAMED):
-            data = shape.sub(rb"\g<head>" + HIDDEN, data)
+                data = data.replace(secret, REDACTED)
+        for pattern in (_URL, _BEARER, _NAMED):
+            data = pattern.sub(rb"\g<head>" + REDACTED, data)
         return data
 
     def clean_text(self, text: str) -> str:

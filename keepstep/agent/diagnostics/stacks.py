@@ -23,13 +23,13 @@ from keepstep.agent.workers.pool import Worker
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
 
-ANSWER_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
+REQUEST_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20
 
 _PACKAGE = str(Path(keepstep.__file__).resolve().parent) + os.sep
 _FOREIGN = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen")
 _DUMPED_FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+) in (?P<name>.+)$')
-_SPIED_FRAME = re.compile(r"^\s+(?P<name>\S+) \((?P<file>[^()]+):(?P<line>\d+)\)$")
+_PY_SPY_FRAME = re.compile(r"^\s+(?P<name>\S+) \((?P<file>[^()]+):(?P<line>\d+)\)$")
 
 
 def size(file: Path) -> int:
@@ -42,7 +42,7 @@ def size(file: Path) -> int:
 
 def ask(worker: Worker) -> bool:
     """Request a stack dump without waiting. Return False if the worker is disconnected or not running."""
-    if worker.link is None or not _runs(worker):
+    if worker.link is None or not _is_running(worker):
         return False
     worker.link.send(DumpStacks())
     return True
@@ -51,7 +51,7 @@ def ask(worker: Worker) -> bool:
 def _signal(worker: Worker) -> bool:
     """Request a stack dump by signal. Return False if the worker has no handler, as the signal would kill it."""
     pid = worker.pid
-    if not _runs(worker) or not worker.stacks.exists() or not procfs.catches(pid, STACKS_SIGNAL):
+    if not _is_running(worker) or not worker.stacks.exists() or not procfs.catches(pid, STACKS_SIGNAL):
         return False
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, STACKS_SIGNAL)
@@ -59,7 +59,7 @@ def _signal(worker: Worker) -> bool:
     return False
 
 
-def _runs(worker: Worker) -> bool:
+def _is_running(worker: Worker) -> bool:
     found = procfs.stat(worker.pid)
     return found is not None and found.state not in "TtZX"
 
@@ -74,9 +74,9 @@ async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
     if procfs.stat(worker.pid) is None:
         return b"", "the process had exited"
     before = size(worker.stacks)
-    for way, wait_s in ((ask, ANSWER_WAIT_S), (_signal, HANDLER_WAIT_S)):
-        if way(worker):
-            dumped = await settled(worker.stacks, before, min(deadline, time.monotonic() + wait_s))
+    for method, wait_s in ((ask, REQUEST_WAIT_S), (_signal, HANDLER_WAIT_S)):
+        if method(worker):
+            dumped = await wait_for_dump(worker.stacks, before, min(deadline, time.monotonic() + wait_s))
             if dumped:
                 return dumped, "faulthandler"
     return await _py_spy(worker.pid, deadline)
@@ -85,7 +85,7 @@ async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
 def main_thread(stacks: str) -> str:
     """Return the main thread's location, such as "data.py:41 in load", or "" if it is not found."""
     frames = _main_frames(stacks.splitlines())
-    own = [frame for frame in frames if _is_scripts(frame[0])]
+    own = [frame for frame in frames if _is_user_code(frame[0])]
     for file, line, name in (own or frames)[:1]:
         return f"{os.path.basename(file)}:{line} in {name}"
     return ""
@@ -99,17 +99,17 @@ def _main_frames(lines: list[str]) -> list[tuple[str, int, str]]:
     for line in lines:
         if line.startswith(("Thread ", "Current thread ")):
             threads.append((line, []))
-        elif threads and (frame := _DUMPED_FRAME.match(line) or _SPIED_FRAME.match(line)):
+        elif threads and (frame := _DUMPED_FRAME.match(line) or _PY_SPY_FRAME.match(line)):
             threads[-1][1].append((frame["file"], int(frame["line"]), frame["name"]))
     named = [frames for head, frames in threads if '"MainThread"' in head]
     return named[0] if named else threads[-1][1] if threads else []
 
 
-def _is_scripts(file: str) -> bool:
+def _is_user_code(file: str) -> bool:
     return not file.startswith(_PACKAGE) and not any(part in file for part in _FOREIGN)
 
 
-async def settled(file: Path, before: int, deadline: float) -> bytes:
+async def wait_for_dump(file: Path, before: int, deadline: float) -> bytes:
     """Wait until the dump file stops growing or the deadline passes, and return the bytes after `before`."""
     seen = before
     while time.monotonic() < deadline:
@@ -122,8 +122,8 @@ async def settled(file: Path, before: int, deadline: float) -> bytes:
 
 
 async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
-    beside = Path(sys.executable).with_name("py-spy")
-    tool = str(beside) if beside.exists() else shutil.which("py-spy")
+    bundled = Path(sys.executable).with_name("py-spy")
+    tool = str(bundled) if bundled.exists() else shutil.which("py-spy")
     if tool is None:
         return b"", "nowhere: the process does not respond and py-spy is not installed"
     # Without --nonblocking, py-spy would resume a process that was stopped on purpose.
@@ -147,6 +147,6 @@ async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
                 child.kill()
             await child.wait()
     if child.returncode:
-        said = errors.decode("utf-8", "backslashreplace").strip()[-200:]
-        return b"", f"nowhere: py-spy failed: {said}"
+        message = errors.decode("utf-8", "backslashreplace").strip()[-200:]
+        return b"", f"nowhere: py-spy failed: {message}"
     return output, "py-spy"

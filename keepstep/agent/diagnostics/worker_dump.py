@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.diagnostics import host_dump, stacks
-from keepstep.agent.diagnostics.flight_recorder import Rings, in_full, monotonic_offset_s
+from keepstep.agent.diagnostics.flight_recorder import FlightRecorders, detailed_groups, monotonic_offset_s
 from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.logs.files import STREAMS, log_path, tail
 from keepstep.agent.workers import procfs
@@ -31,14 +31,16 @@ SUMMARY_LINES = 30
 _PROC_FILES = ("status", "wchan", "stack", "syscall", "cmdline", "limits")
 
 
-class Evidence:
+class WorkerDiagnostics:
     """Writes `run_dir/evidence/worker-<w>-<n>/`. `summaries` holds the latest summary of each worker."""
 
-    def __init__(self, run_dir: Path, redactor: Redactor | None = None, rings: Rings | None = None) -> None:
+    def __init__(
+        self, run_dir: Path, redactor: Redactor | None = None, recorders: FlightRecorders | None = None
+    ) -> None:
         self._run_dir = run_dir
         self._redactor = redactor or Redactor()
-        self._rings = rings
-        self.known: dict[int, dict[str, Any]] = {}
+        self._recorders = recorders
+        self.summaries: dict[int, dict[str, Any]] = {}
         self._folders: dict[int, list[str]] = {}
         self._reading: dict[asyncio.Task[None], int] = {}  # task -> worker
 
@@ -48,10 +50,10 @@ class Evidence:
 
     def retract(self, worker: int) -> None:
         """Forget a suspect that has resumed. Its files stay on disk but are not attached to later incidents."""
-        self.known.pop(worker, None)
+        self.summaries.pop(worker, None)
         self._folders.pop(worker, None)
 
-    def at_once(self, worker: Worker, reason: str) -> dict[str, Any]:
+    def basic_facts(self, worker: Worker, reason: str) -> dict[str, Any]:
         """Return the process state, counters and memory usage, which can be read without waiting."""
         pid = worker.pid
         found = procfs.stat(pid)
@@ -64,27 +66,29 @@ class Evidence:
             "threads": status.get("Threads", "unknown"),
             "waits_in_kernel": _text(procfs.read(pid, "wchan")),
             "open_files": _count_files(pid),
-            **_page_facts(worker.page),
+            **_segment_facts(worker.segment),
         }
 
-    async def of_suspect(self, worker: Worker, facts: dict[str, Any], deadline_s: float = DEADLINE_S) -> None:
+    async def dump_suspect(
+        self, worker: Worker, facts: dict[str, Any], deadline_s: float = DEADLINE_S
+    ) -> None:
         """Dump a live worker's diagnostics, including its Python stacks, and add the results to `facts`.
 
         GPU readings continue in the background; see `wait_for_devices`.
         """
         deadline = time.monotonic() + deadline_s
         pid = worker.pid
-        self.known[worker.number] = facts
+        self.summaries[worker.number] = facts
         folder = self._folder(worker.number)
         facts["folder"] = str(folder.relative_to(self._run_dir))
         # Run in the background so that a slow GPU driver delays only the kill, not the report.
-        reading = asyncio.create_task(self._keep_devices(folder))
+        reading = asyncio.create_task(self._save_devices(folder))
         self._reading[reading] = worker.number
         reading.add_done_callback(self._reading.pop)
         for name in _PROC_FILES:
             self._write(folder / f"proc-{name}", procfs.read(pid, name))
-        self._keep_collectives(worker.number, folder)
-        self._keep_logs(worker.number, folder)
+        self._save_collectives(worker.number, folder)
+        self._save_logs(worker.number, folder)
         taken, source = await stacks.take(worker, deadline)
         self._write(folder / "stacks.txt", taken)
         facts["stacks_from"] = source
@@ -92,24 +96,24 @@ class Evidence:
         facts["main_thread"] = stacks.main_thread(_text(taken))
         self._write_summary(folder, facts)
 
-    async def devices_read(self, worker: int) -> None:
+    async def wait_for_devices(self, worker: int) -> None:
         """Wait until a suspect's GPU readings have been written."""
         if begun := [reading for reading, number in self._reading.items() if number == worker]:
             await asyncio.wait(begun)
 
-    def of_dead(self, worker: Worker, event: WorkerExited) -> None:
+    def dump_dead(self, worker: Worker, event: WorkerExited) -> None:
         """Dump a dead worker's exit status, counters and last log lines."""
         folder = self._folder(worker.number)
         summary = {
             "folder": str(folder.relative_to(self._run_dir)),
             "ended": describe_status(event.status),
             "oom_killed": event.oom_killed,
-            **_page_facts(worker.page),
+            **_segment_facts(worker.segment),
         }
         # If the worker was killed as a suspect, keep the details collected while it was alive.
-        self.known[worker.number] = {**self.known.get(worker.number, {}), **summary}
-        self._keep_collectives(worker.number, folder)
-        self._keep_logs(worker.number, folder)
+        self.summaries[worker.number] = {**self.summaries.get(worker.number, {}), **summary}
+        self._save_collectives(worker.number, folder)
+        self._save_logs(worker.number, folder)
         self._write_summary(folder, summary)
 
     def close(self) -> None:
@@ -117,7 +121,7 @@ class Evidence:
         for reading in self._reading:
             reading.cancel()
 
-    async def _keep_devices(self, folder: Path) -> None:
+    async def _save_devices(self, folder: Path) -> None:
         with contextlib.suppress(OSError):
             text, source = await host_dump.devices(DEADLINE_S)
             self._write(folder / "devices.txt", (text or source).encode())
@@ -134,13 +138,15 @@ class Evidence:
             except FileExistsError:
                 number += 1
 
-    def _keep_logs(self, worker: int, folder: Path) -> None:
+    def _save_logs(self, worker: int, folder: Path) -> None:
         for stream in STREAMS:
             path = log_path(self._run_dir, worker, stream)
             self._write(folder / f"{stream}.tail", tail_of_lines(path, LOG_TAIL_BYTES))
 
-    def _keep_collectives(self, worker: int, folder: Path) -> None:
-        groups = in_full(self._rings.copy(worker), monotonic_offset_s()) if self._rings else []
+    def _save_collectives(self, worker: int, folder: Path) -> None:
+        groups = (
+            detailed_groups(self._recorders.copy(worker), monotonic_offset_s()) if self._recorders else []
+        )
         if groups:
             (folder / "collectives.json").write_text(json.dumps(groups, indent=1) + "\n")
 
@@ -171,15 +177,15 @@ def describe_status(status: int | None) -> str:
         return f"signal {-status}"
 
 
-def _page_facts(page: Page) -> dict[str, Any]:
-    records = page.records()
+def _segment_facts(segment: Page) -> dict[str, Any]:
+    records = segment.records()
     facts: dict[str, Any] = {
-        "step": page.step,
-        "published": page.published,
-        "generation": page.generation,
-        "collectives": page.collectives,
-        "phase": phase_name(page),
-        "in_phase_s": round((time.monotonic_ns() - page.phase_since_ns) / 1e9, 3),
+        "step": segment.step,
+        "published": segment.published,
+        "generation": segment.generation,
+        "collectives": segment.collectives,
+        "phase": phase_name(segment),
+        "in_phase_s": round((time.monotonic_ns() - segment.phase_since_ns) / 1e9, 3),
     }
     if records:
         newest = records[0]

@@ -64,7 +64,7 @@ def _mask(text: str) -> int:
     return mask
 
 
-class _Show(enum.Enum):
+class _Visibility(enum.Enum):
     """Whether a worker's output is printed."""
 
     HELD = enum.auto()  # starting: not yet known to be a rank or a spare
@@ -140,8 +140,8 @@ class _Followed:
     worker: int
     slot: int
     tails: dict[str, _Tail]
-    show: _Show = _Show.HELD
-    greeted: bool = False
+    show: _Visibility = _Visibility.HELD
+    initialized: bool = False
     rank: int | None = None
     generation: int | None = None
     started_s: float = field(default_factory=time.monotonic)
@@ -165,7 +165,7 @@ class Console:
         """Print new output until cancelled."""
         while True:
             await tick(POLL_INTERVAL_S)
-            self.turn()
+            self.poll()
 
     def follow(self, worker: int, slot: int, *, from_now: bool = False) -> None:
         """Follow a worker, holding its output until its role is known. `from_now` skips existing output."""
@@ -175,58 +175,58 @@ class Console:
                 tail.skip()
         self._followed[worker] = _Followed(worker, slot, tails)
 
-    def greeted(self, worker: int) -> None:
+    def on_hello(self, worker: int) -> None:
         """Note that a worker has called init(), so its role will be known soon."""
         if (followed := self._followed.get(worker)) is not None:
-            followed.greeted = True
+            followed.initialized = True
 
     def promoted(self, worker: int, rank: int | None, generation: int, *, fresh: bool) -> None:
         """Show a worker that now has a rank. If the generation is `fresh`, show its startup output too."""
         followed = self._followed.get(worker)
         if followed is None:
             return
-        if followed.show is not _Show.HELD:
-            self._turn(followed)
+        if followed.show is not _Visibility.HELD:
+            self._flush(followed)
         elif not fresh:
             self._skip(followed)
-        followed.rank, followed.generation, followed.show = rank, generation, _Show.SHOWN
+        followed.rank, followed.generation, followed.show = rank, generation, _Visibility.SHOWN
 
     def hide(self, worker: int) -> None:
         """Stop showing a worker that is fenced, or a spare that may warm up."""
         followed = self._followed.get(worker)
-        if followed is not None and followed.show is not _Show.HIDDEN:
-            if followed.show is _Show.SHOWN:
-                self._turn(followed)
+        if followed is not None and followed.show is not _Visibility.HIDDEN:
+            if followed.show is _Visibility.SHOWN:
+                self._flush(followed)
                 self._rest(followed)
-            followed.show = _Show.HIDDEN
+            followed.show = _Visibility.HIDDEN
 
     def ended(self, worker: int, *, failed: bool) -> None:
         """Flush an exited worker's output, including a partial line. Held output is shown only if it failed."""
         followed = self._followed.pop(worker, None)
         if followed is None:
             return
-        if followed.show is _Show.HELD and failed:
-            followed.show = _Show.SHOWN
-        self._turn(followed)
+        if followed.show is _Visibility.HELD and failed:
+            followed.show = _Visibility.SHOWN
+        self._flush(followed)
         self._rest(followed)
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Print new output."""
         for followed in list(self._followed.values()):
             if (
-                followed.show is _Show.HELD
-                and not followed.greeted
+                followed.show is _Visibility.HELD
+                and not followed.initialized
                 and time.monotonic() - followed.started_s > HOLD_LIMIT_S
             ):
-                followed.show = _Show.SHOWN
-            if followed.show is _Show.SHOWN:
+                followed.show = _Visibility.SHOWN
+            if followed.show is _Visibility.SHOWN:
                 self._show_new(followed)
 
-    def _turn(self, followed: _Followed) -> None:
+    def _flush(self, followed: _Followed) -> None:
         """Before a role change, print pending output and skip the output that is hidden."""
-        if followed.show is _Show.HIDDEN:
+        if followed.show is _Visibility.HIDDEN:
             self._skip(followed)
-        elif followed.show is _Show.SHOWN:
+        elif followed.show is _Visibility.SHOWN:
             self._show_new(followed)
             for stream, tail in followed.tails.items():
                 if not self._wanted(followed, stream):
@@ -243,7 +243,7 @@ class Console:
             tail.skip()
 
     def _rest(self, followed: _Followed) -> None:
-        if followed.show is _Show.SHOWN:
+        if followed.show is _Visibility.SHOWN:
             for stream, tail in followed.tails.items():
                 for line in tail.rest():
                     self._emit(followed, stream, line)
@@ -258,11 +258,11 @@ class Console:
     def _emit(self, followed: _Followed, stream: str, line: bytes) -> None:
         if line.startswith(_REFUSED):
             return
-        who = f"worker {followed.worker}"
+        prefix = f"worker {followed.worker}"
         if followed.rank is not None:
-            who = f"rank {followed.rank} | {who} | gen {followed.generation}"
+            prefix = f"rank {followed.rank} | {prefix} | gen {followed.generation}"
         shown = ConsoleLine(
-            text=f"[{who}] {readable(line)}",
+            text=f"[{prefix}] {readable(line)}",
             stream=stream,
             worker=followed.worker,
             rank=followed.rank,
@@ -280,7 +280,7 @@ def readable(line: bytes) -> str:
     return drawn.decode("utf-8", "backslashreplace").translate(_CONTROL)
 
 
-class Shown:
+class ConsoleRouter:
     """Applies worker and generation changes to the console, if there is one. Call `open` before starting
     workers.
     """
@@ -328,10 +328,10 @@ class Shown:
         if self._console is not None:
             self._console.hide(worker)
 
-    def greeted(self, worker: int) -> None:
+    def on_hello(self, worker: int) -> None:
         """Note that a worker has called init()."""
         if self._console is not None:
-            self._console.greeted(worker)
+            self._console.on_hello(worker)
 
     def ended(self, worker: int, *, failed: bool) -> None:
         """Flush the output of a worker that has exited."""

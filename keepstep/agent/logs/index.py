@@ -25,7 +25,7 @@ from keepstep.core.types import Generation
 POLL_INTERVAL_S = 0.2
 _ENTRY = struct.Struct("<QQQ")
 _WORD_BYTES = 8
-_LEAST_TIME_NS = 10**17  # 1973; larger than any offset, which distinguishes timestamps from offsets
+_MIN_TIME_NS = 10**17  # 1973; larger than any offset, which distinguishes timestamps from offsets
 
 log = logging.getLogger(__name__)
 
@@ -43,12 +43,12 @@ class _Followed:
     worker: int
     paths: dict[str, str]  # stream -> log path
     seen: dict[str, int] = field(default_factory=dict)  # stream -> log size
-    noted: dict[str, int] = field(default_factory=dict)  # stream -> end of the indexed range
+    indexed: dict[str, int] = field(default_factory=dict)  # stream -> end of the indexed range
     rank: int | None = None
     generation: int | None = None
 
 
-class LogTimes:
+class LogIndexer:
     """Indexes the logs of this node's live workers. `living` returns their numbers and slots."""
 
     def __init__(self, node: str, run_dir: Path, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
@@ -56,30 +56,30 @@ class LogTimes:
         self._run_dir = run_dir
         self._living = living
         self._followed: dict[int, _Followed] = {}
-        self._owed: dict[Path, bytes] = {}  # role lines that are not written yet
-        self._complained = False
+        self._pending_roles: dict[Path, bytes] = {}  # role lines that are not written yet
+        self._warned = False
 
     async def run(self) -> None:
         """Poll the logs until cancelled."""
         while True:
-            self.turn()
+            self.poll()
             await tick(POLL_INTERVAL_S)
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Index new output."""
         for worker, slot in self._living():
             if worker not in self._followed:
                 self._follow(worker, slot)
         for followed in self._followed.values():
-            self._note_growth(followed)
-        for path in list(self._owed):
-            self._pay(path)
+            self._index_growth(followed)
+        for path in list(self._pending_roles):
+            self._flush_roles(path)
 
     def announced(self, generation: Generation) -> None:
         """Record rank changes. Call this before the workers receive the generation, so older output keeps its
         rank.
         """
-        self.turn()
+        self.poll()
         for followed in self._followed.values():
             rank = generation.rank_of(followed.worker)
             if rank is None and followed.rank is None:
@@ -87,14 +87,14 @@ class LogTimes:
             if (rank, generation.number) != (followed.rank, followed.generation):
                 followed.rank, followed.generation = rank, generation.number
                 role = {"event": "plays", "rank": rank, "generation": generation.number}
-                self._note_role(followed, {**role, "fresh": generation.fresh})
+                self._record_role(followed, {**role, "fresh": generation.fresh})
 
     def ended(self, worker: int, how: str) -> None:
         """Index an exited worker's remaining output and record its exit."""
         followed = self._followed.pop(worker, None)
         if followed is not None:
-            self._note_growth(followed)
-            self._note_role(followed, {"event": "ended", "how": how})
+            self._index_growth(followed)
+            self._record_role(followed, {"event": "ended", "how": how})
 
     def _follow(self, worker: int, slot: int) -> None:
         followed = self._followed[worker] = _Followed(
@@ -102,43 +102,43 @@ class LogTimes:
         )
         for stream in STREAMS:
             # After an agent restart, continue from the end of the existing index.
-            times = Times(times_path(self._run_dir, worker, stream))
-            followed.seen[stream] = followed.noted[stream] = times.end()
+            times = TimeIndex(times_path(self._run_dir, worker, stream))
+            followed.seen[stream] = followed.indexed[stream] = times.end()
             times.close()
         if _size(str(roles_path(self._run_dir, worker))) == 0:
-            self._note_role(followed, {"event": "starts", "node": self._node, "slot": slot})
+            self._record_role(followed, {"event": "starts", "node": self._node, "slot": slot})
 
-    def _note_growth(self, followed: _Followed) -> None:
+    def _index_growth(self, followed: _Followed) -> None:
         for stream, path in followed.paths.items():
-            size, noted = _size(path), followed.noted[stream]
+            size, indexed = _size(path), followed.indexed[stream]
             followed.seen[stream] = size
-            if size != noted:
-                entry = _ENTRY.pack(min(noted, size), size, time.time_ns())
+            if size != indexed:
+                entry = _ENTRY.pack(min(indexed, size), size, time.time_ns())
                 if self._append(times_path(self._run_dir, followed.worker, stream), entry):
-                    followed.noted[stream] = size
+                    followed.indexed[stream] = size
 
-    def _note_role(self, followed: _Followed, role: dict[str, Any]) -> None:
+    def _record_role(self, followed: _Followed, role: dict[str, Any]) -> None:
         role = {"time_ns": time.time_ns(), **role, **followed.seen}
         path = roles_path(self._run_dir, followed.worker)
-        self._owed[path] = self._owed.get(path, b"") + json.dumps(role).encode() + b"\n"
-        self._pay(path)
+        self._pending_roles[path] = self._pending_roles.get(path, b"") + json.dumps(role).encode() + b"\n"
+        self._flush_roles(path)
 
-    def _pay(self, path: Path) -> None:
-        if self._append(path, self._owed[path]):
-            del self._owed[path]
+    def _flush_roles(self, path: Path) -> None:
+        if self._append(path, self._pending_roles[path]):
+            del self._pending_roles[path]
 
     def _append(self, path: Path, data: bytes) -> bool:
         try:
             _append_whole(path, data)
         except OSError as error:  # a full disk
-            if not self._complained:
-                self._complained = True
+            if not self._warned:
+                self._warned = True
                 log.warning("cannot write the log index: %s", error)
             return False
         return True
 
 
-class Times:
+class TimeIndex:
     """Looks up a log's timestamps by offset or by time without reading the whole index."""
 
     def __init__(self, path: Path) -> None:
@@ -150,7 +150,7 @@ class Times:
             self._count = os.fstat(self._file.fileno()).st_size // _ENTRY.size
         except OSError:
             return
-        while self._count and self._whole_entry(self._count - 1) is None:
+        while self._count and self._complete_entry(self._count - 1) is None:
             self._count -= 1
 
     def close(self) -> None:
@@ -192,11 +192,11 @@ class Times:
         return low - 1 if low else None
 
     def _entry(self, number: int) -> tuple[int, int, int]:
-        found = self._whole_entry(number)
+        found = self._complete_entry(number)
         assert found is not None  # `_count` excludes trailing partial entries
         return found
 
-    def _whole_entry(self, number: int) -> tuple[int, int, int] | None:
+    def _complete_entry(self, number: int) -> tuple[int, int, int] | None:
         """Return the first complete entry at or after this position.
 
         Earlier versions left a partial entry on a full disk, which misaligned all later entries. Such a write
@@ -207,7 +207,7 @@ class Times:
         at = number * _ENTRY.size
         while len(data := os.pread(self._file.fileno(), _ENTRY.size, at)) == _ENTRY.size:
             begins, ends, when = _ENTRY.unpack(data)
-            if max(begins, ends) < _LEAST_TIME_NS <= when:
+            if max(begins, ends) < _MIN_TIME_NS <= when:
                 return int(begins), int(ends), int(when)
             at += _WORD_BYTES
         return None

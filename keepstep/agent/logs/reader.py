@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 from keepstep.agent.logs.console import readable
 from keepstep.agent.logs.files import STREAMS, log_path
-from keepstep.agent.logs.index import Times, roles_path, times_path
+from keepstep.agent.logs.index import TimeIndex, roles_path, times_path
 
 MAX_LINE_BYTES = 64 << 10
 MAX_BATCH_LINES = 5_000
@@ -154,7 +154,7 @@ def read_batch(
     sources: list[_LogFile | _Roles] = []
     for worker in workers_with_logs(run_dir) if workers is None else workers:
         roles = read_roles(run_dir, worker)
-        if not _out_of_question(roles, query):
+        if not _cannot_match(roles, query):
             sources += [_LogFile(run_dir, worker, stream, roles) for stream in STREAMS]
             sources.append(_Roles(worker, roles))
     after = dict(cursors)
@@ -180,7 +180,7 @@ def read_batch(
     return Batch(lines, after, more)
 
 
-def _out_of_question(roles: list[Role], query: Query) -> bool:
+def _cannot_match(roles: list[Role], query: Query) -> bool:
     if query.rank is not None and all(role.rank != query.rank for role in roles):
         return True
     nodes = {role.node for role in roles if role.node}
@@ -211,7 +211,7 @@ class _LogFile:
         self._ended = any(role.event == "ended" for role in roles)
         self._parts = _parts(roles, stream)
         self._file: BinaryIO | None = None
-        self._times = Times(times_path(run_dir, worker, stream))
+        self._times = TimeIndex(times_path(run_dir, worker, stream))
 
     def close(self) -> None:
         self._times.close()
@@ -261,10 +261,10 @@ def _parts(roles: list[Role], stream: str) -> list[tuple[int, int | None, Role |
 
     In a fresh generation, a worker's startup output is attributed to its first rank.
     """
-    plays = [role for role in roles if role.event == "plays"]
-    first = plays[0] if plays and plays[0].fresh else None
+    assignments = [role for role in roles if role.event == "plays"]
+    first = assignments[0] if assignments and assignments[0].fresh else None
     marks: list[tuple[int, Role | None]] = [(0, first)]
-    marks += [(role.offsets.get(stream, 0), role if role.rank is not None else None) for role in plays]
+    marks += [(role.offsets.get(stream, 0), role if role.rank is not None else None) for role in assignments]
     ends: list[int | None] = [offset for offset, _ in marks[1:]]
     return [(begin, end, role) for (begin, role), end in zip(marks, [*ends, None], strict=True)]
 
@@ -284,24 +284,24 @@ class _Roles:
 
     def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[Line, int]]:
         node = next((role.node for role in self._roles if role.node), "")
-        who = f"worker {self._worker}" + (f" on {node}" if node else "")
-        played: int | None = None
+        label = f"worker {self._worker}" + (f" on {node}" if node else "")
+        current_rank: int | None = None
         self.begun = cursor or 0
         for number, role in enumerate(self._roles, 1):
-            before, played = played, role.rank if role.event == "plays" else played
-            concerned = query.rank is None or query.rank in (before, played)
+            before, current_rank = current_rank, role.rank if role.event == "plays" else current_rank
+            concerned = query.rank is None or query.rank in (before, current_rank)
             if number <= (cursor or 0) or role.time_ns < query.since_ns or not concerned:
                 continue
             self.position = number
             if role.event == "ended":
-                text = f"{who} ended: {role.how}"
-            elif role.event != "plays" or before == played:
+                text = f"{label} ended: {role.how}"
+            elif role.event != "plays" or before == current_rank:
                 continue
-            elif played is None:
-                text = f"{who} lost rank {before} in generation {role.generation}"
+            elif current_rank is None:
+                text = f"{label} lost rank {before} in generation {role.generation}"
             else:
-                text = f"{who} runs rank {played} from generation {role.generation}"
-            rank = before if played is None else played
+                text = f"{label} runs rank {current_rank} from generation {role.generation}"
+            rank = before if current_rank is None else current_rank
             line = Line(role.time_ns, self._worker, "", text, rank, role.generation, node, note=True)
             yield line, number
         self.position = len(self._roles)

@@ -16,24 +16,26 @@ from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
 
-MOST_WORKERS = 32  # the most recent ones
-MOST_LINES = 200  # per stream
-MOST_BYTES = 16 << 10
-MOST_BATCHES = 8
+MAX_WORKERS = 32  # the most recent ones
+MAX_LINES = 200  # per stream
+MAX_BYTES = 16 << 10
+MAX_BATCHES = 8
 _LINE_END = re.compile(rb"[\r\n]")  # a progress bar can go hours without a newline
 
 
 def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
     """Return the last lines of this node's workers in time order."""
-    found = [number for number in workers_with_logs(run_dir) if _tells(read_roles(run_dir, number), node)]
-    workers = found[-MOST_WORKERS:]
+    found = [
+        number for number in workers_with_logs(run_dir) if _is_relevant(read_roles(run_dir, number), node)
+    ]
+    workers = found[-MAX_WORKERS:]
     cursors = {
-        f"{worker}.{stream}": _begin(log_path(run_dir, worker, stream))
+        f"{worker}.{stream}": _tail_offset(log_path(run_dir, worker, stream))
         for worker in workers
         for stream in STREAMS
     }
     lines: list[Line] = []
-    for _ in range(MOST_BATCHES if workers else 0):  # a worker may write faster than it is read
+    for _ in range(MAX_BATCHES if workers else 0):  # a worker may write faster than it is read
         batch = read_batch(run_dir, Query(), cursors, workers)
         lines += [replace(line, text=redactor.clean_text(line.text)) for line in batch.lines]
         cursors = batch.cursors
@@ -42,7 +44,7 @@ def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
     return lines
 
 
-def _tells(roles: Sequence[Role], node: str) -> bool:
+def _is_relevant(roles: Sequence[Role], node: str) -> bool:
     """Return whether a worker ran on this node and either had a rank or exited abnormally."""
     return any(role.node == node for role in roles) and any(
         role.rank is not None if role.event == "plays" else role.how not in ("", "exit code 0")
@@ -50,13 +52,13 @@ def _tells(roles: Sequence[Role], node: str) -> bool:
     )
 
 
-def _begin(path: Path) -> int:
+def _tail_offset(path: Path) -> int:
     """Return the offset of the last lines, skipping a truncated line that could expose part of a secret."""
     try:
         with path.open("rb") as file:
-            begin = max(0, file.seek(0, os.SEEK_END) - MOST_BYTES)
+            begin = max(0, file.seek(0, os.SEEK_END) - MAX_BYTES)
             file.seek(begin)
-            data = file.read(MOST_BYTES)
+            data = file.read(MAX_BYTES)
     except OSError:
         return 0
     if begin:
@@ -64,4 +66,4 @@ def _begin(path: Path) -> int:
         cut = first.end() if first else len(data)
         begin, data = begin + cut, data[cut:]
     ends = [found.end() for found in re.finditer(rb"\n", data)]
-    return begin + (ends[-MOST_LINES - 1] if len(ends) > MOST_LINES else 0)
+    return begin + (ends[-MAX_LINES - 1] if len(ends) > MAX_LINES else 0)

@@ -23,7 +23,7 @@ _StepKey = tuple[int, str]
 
 
 @dataclass(slots=True)
-class _Player:
+class _WorkerRecords:
     """The records from one worker, oldest step first."""
 
     generation: int = 0
@@ -35,7 +35,7 @@ class _Player:
         return sum(len(record.payload) for kinds in self.steps.values() for record in kinds.values())
 
 
-class KeptRecords:
+class BackupStore:
     """A size-limited store of state records.
 
     `generation_of(rank, worker, claimed)` returns the generation in which a worker ran the rank, given the
@@ -46,12 +46,12 @@ class KeptRecords:
     def __init__(
         self,
         limit_bytes: int = MAX_KEPT_BYTES,
-        standing: Callable[[int, int, int], int] = lambda rank, worker, claimed: claimed,
+        generation_of: Callable[[int, int, int], int] = lambda rank, worker, claimed: claimed,
     ) -> None:
         self._limit_bytes = limit_bytes
-        self._standing = standing
+        self._generation_of = generation_of
         self.chunks = ChunkPool()
-        self._ranks: dict[int, dict[int, _Player]] = {}
+        self._ranks: dict[int, dict[int, _WorkerRecords]] = {}
         self._fresh_since = 0
         self._bytes = 0
 
@@ -72,11 +72,11 @@ class KeptRecords:
         """
         if record.generation < self._fresh_since:
             return False
-        player = self._ranks.get(record.rank, {}).get(worker)
+        entry = self._ranks.get(record.rank, {}).get(worker)
         key = (record.step, record.lineage)
-        old = player.steps.get(key, {}).get(record.kind) if player is not None else None
+        old = entry.steps.get(key, {}).get(record.kind) if entry is not None else None
         growth = len(record.payload) - (0 if old is None else len(old.payload))
-        known = self._standing(record.rank, worker, record.generation) >= 0
+        known = self._generation_of(record.rank, worker, record.generation) >= 0
         complete = True
         if digests := digests_of(record.payload):
             record = replace(record, chunks=tuple(filter(None, map(self.chunks.get, digests))))
@@ -85,16 +85,16 @@ class KeptRecords:
             self._drop_where(lambda other: other.newest_step + KEPT_STEPS < record.step)
         if not complete or self._bytes + growth > self._limit_bytes:
             return False
-        players = self._ranks.setdefault(record.rank, {})
-        player = players.setdefault(worker, player or _Player())
-        kinds = player.steps.pop(key, {})  # reinsert so that it becomes the latest
+        by_worker = self._ranks.setdefault(record.rank, {})
+        entry = by_worker.setdefault(worker, entry or _WorkerRecords())
+        kinds = entry.steps.pop(key, {})  # reinsert so that it becomes the latest
         kinds[record.kind] = record
-        player.steps[key] = kinds
+        entry.steps[key] = kinds
         self._bytes += growth
-        player.generation = max(player.generation, record.generation)
-        player.newest_step = record.step
-        while len(player.steps) > KEPT_STEPS:
-            gone = player.steps.pop(next(iter(player.steps)))
+        entry.generation = max(entry.generation, record.generation)
+        entry.newest_step = record.step
+        while len(entry.steps) > KEPT_STEPS:
+            gone = entry.steps.pop(next(iter(entry.steps)))
             self._bytes -= sum(len(one.payload) for one in gone.values())
         self._drop_superseded(record.rank, worker)
         return True
@@ -106,9 +106,7 @@ class KeptRecords:
         """
         if fresh:
             self._fresh_since = max(self._fresh_since, generation)
-        self._drop_where(
-            lambda player: player.generation < self._fresh_since or player.newest_step < published
-        )
+        self._drop_where(lambda entry: entry.generation < self._fresh_since or entry.newest_step < published)
 
     def of_rank(self, rank: int) -> list[tuple[int, int, RecordSent, bool]]:
         """Return (worker, generation, record, final) for each record of a rank, most recent worker first.
@@ -117,36 +115,38 @@ class KeptRecords:
         step.
         """
         found = []
-        players = self._ranks.get(rank, {})
-        standings = self._standings(rank)
-        for worker in sorted(players, key=standings.__getitem__, reverse=True):
-            player = players[worker]
-            last = next(reversed(player.steps), None)
-            for key, kinds in reversed(player.steps.items()):
+        by_worker = self._ranks.get(rank, {})
+        generations = self._generations(rank)
+        for worker in sorted(by_worker, key=generations.__getitem__, reverse=True):
+            entry = by_worker[worker]
+            last = next(reversed(entry.steps), None)
+            for key, kinds in reversed(entry.steps.items()):
                 found += [
-                    (worker, standings[worker], record, key != last or record.kind == "start")
+                    (worker, generations[worker], record, key != last or record.kind == "start")
                     for record in kinds.values()
                 ]
         return found
 
-    def _standings(self, rank: int) -> dict[int, int]:
-        players = self._ranks.get(rank, {})
-        return {worker: self._standing(rank, worker, one.generation) for worker, one in players.items()}
+    def _generations(self, rank: int) -> dict[int, int]:
+        by_worker = self._ranks.get(rank, {})
+        return {
+            worker: self._generation_of(rank, worker, one.generation) for worker, one in by_worker.items()
+        }
 
     def _drop_superseded(self, rank: int, by: int) -> None:
-        players, standings = self._ranks[rank], self._standings(rank)
-        newest_step = players[by].newest_step
-        for worker, standing in standings.items():
-            behind = newest_step >= players[worker].newest_step + SUPERSEDED_STEPS
-            if behind and 0 <= standing < standings[by]:
-                self._drop(players, worker)
+        by_worker, generations = self._ranks[rank], self._generations(rank)
+        newest_step = by_worker[by].newest_step
+        for worker, generation_of in generations.items():
+            behind = newest_step >= by_worker[worker].newest_step + SUPERSEDED_STEPS
+            if behind and 0 <= generation_of < generations[by]:
+                self._drop(by_worker, worker)
 
-    def _drop_where(self, useless: Callable[[_Player], bool]) -> None:
-        for players in self._ranks.values():
-            for worker, player in list(players.items()):
-                if useless(player):
-                    self._drop(players, worker)
-        self._ranks = {rank: players for rank, players in self._ranks.items() if players}
+    def _drop_where(self, obsolete: Callable[[_WorkerRecords], bool]) -> None:
+        for by_worker in self._ranks.values():
+            for worker, entry in list(by_worker.items()):
+                if obsolete(entry):
+                    self._drop(by_worker, worker)
+        self._ranks = {rank: by_worker for rank, by_worker in self._ranks.items() if by_worker}
 
-    def _drop(self, players: dict[int, _Player], worker: int) -> None:
-        self._bytes -= players.pop(worker).bytes
+    def _drop(self, by_worker: dict[int, _WorkerRecords], worker: int) -> None:
+        self._bytes -= by_worker.pop(worker).bytes

@@ -84,8 +84,8 @@ class Measuring:
     async def _send(self, about: Mapping[str, Any]) -> bytes:
         count = min(int(about["bytes"]), MAX_BYTES)
         seconds = min(float(about["seconds"]), MAX_SECONDS)
-        place, secret = (str(about["host"]), int(about["port"])), bytes.fromhex(about["secret"])
-        return json.dumps(await asyncio.to_thread(_send, place, secret, count, seconds, self._tls)).encode()
+        address, secret = (str(about["host"]), int(about["port"])), bytes.fromhex(about["secret"])
+        return json.dumps(await asyncio.to_thread(_send, address, secret, count, seconds, self._tls)).encode()
 
 
 def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: TlsFiles | None) -> None:
@@ -103,10 +103,10 @@ def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: Tls
 
 def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> bool:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if not hmac.compare_digest(_exactly(connection, SECRET_BYTES), secret):
+    if not hmac.compare_digest(_recv_exactly(connection, SECRET_BYTES), secret):
         return False
     for _ in range(PINGS):
-        connection.sendall(_exactly(connection, 1))
+        connection.sendall(_recv_exactly(connection, 1))
     count, buffer = 0, bytearray(1 << 20)
     while time.monotonic() < deadline_s and (length := connection.recv_into(buffer)):
         count += length
@@ -117,10 +117,10 @@ def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> b
 
 
 def _send(
-    place: tuple[str, int], secret: bytes, most: int, seconds: float, tls: TlsFiles | None
+    address: tuple[str, int], secret: bytes, max_bytes: int, seconds: float, tls: TlsFiles | None
 ) -> dict[str, float]:
     """Measure the fastest of PINGS full round trips, then the throughput until the last byte is confirmed."""
-    plain = socket.create_connection(place, CONNECT_TIMEOUT_S)
+    plain = socket.create_connection(address, CONNECT_TIMEOUT_S)
     with plain if tls is None else tls.client().wrap_socket(plain) as connection:
         connection.settimeout(seconds + CONNECT_TIMEOUT_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -129,21 +129,21 @@ def _send(
         for _ in range(PINGS):
             sent_s = time.perf_counter()
             connection.sendall(b".")
-            _exactly(connection, 1)
+            _recv_exactly(connection, 1)
             latency_s = min(latency_s, time.perf_counter() - sent_s)
         started_s, count = time.perf_counter(), 0
-        while count < most and time.perf_counter() - started_s < seconds:
-            connection.sendall(_CHUNK[: most - count])
-            count += min(len(_CHUNK), most - count)
+        while count < max_bytes and time.perf_counter() - started_s < seconds:
+            connection.sendall(_CHUNK[: max_bytes - count])
+            count += min(len(_CHUNK), max_bytes - count)
         connection.sendall(_LAST)
-        (arrived,) = _COUNT.unpack(_exactly(connection, _COUNT.size))
+        (arrived,) = _COUNT.unpack(_recv_exactly(connection, _COUNT.size))
         took_s = time.perf_counter() - started_s
         if arrived != count + len(_LAST):
             raise UsageError(f"sent {count + len(_LAST)} bytes but {arrived} arrived")
         return {"bytes": count, "seconds": took_s, "latency_s": latency_s}
 
 
-def _exactly(connection: socket.socket, count: int) -> bytes:
+def _recv_exactly(connection: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
         part = connection.recv(count - len(data))

@@ -18,7 +18,7 @@ from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
 
-KNOCKS, LAST_LOOK_S = 3, 0.02
+PROBE_ATTEMPTS, FINAL_WAIT_S = 3, 0.02
 CALL_FAILURES = (OSError, TimeoutError, WireError, ValueError, asyncio.IncompleteReadError)
 
 
@@ -64,26 +64,29 @@ async def probe(address: str, timeout_s: float) -> str:
     except ValueError:  # the address is unknown
         return "silent"
     until_s = time.monotonic() + timeout_s
-    knocks = {asyncio.create_task(_knock(host, port, n * timeout_s / KNOCKS)) for n in range(KNOCKS)}
-    waiting = knocks
+    attempts = {
+        asyncio.create_task(_try_connect(host, port, n * timeout_s / PROBE_ATTEMPTS))
+        for n in range(PROBE_ATTEMPTS)
+    }
+    waiting = attempts
     try:
         while waiting:
             left_s = until_s - time.monotonic()
             # Wait briefly even after the deadline. If this process was paused, a reply may be pending.
             done, waiting = await asyncio.wait(
-                waiting, timeout=max(left_s, LAST_LOOK_S), return_when=asyncio.FIRST_COMPLETED
+                waiting, timeout=max(left_s, FINAL_WAIT_S), return_when=asyncio.FIRST_COMPLETED
             )
-            for answer in {knock.result() for knock in done} - {"silent"}:
+            for answer in {attempt.result() for attempt in done} - {"silent"}:
                 return answer
             if left_s <= 0:
                 break
         return "silent"
     finally:
-        for knock in knocks:
-            knock.cancel()
+        for attempt in attempts:
+            attempt.cancel()
 
 
-async def _knock(host: str, port: int, after_s: float) -> str:
+async def _try_connect(host: str, port: int, after_s: float) -> str:
     await asyncio.sleep(after_s)
     try:
         _, writer = await asyncio.open_connection(host, port)

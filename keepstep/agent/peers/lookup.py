@@ -13,8 +13,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.agent.peers.rank_state import Found, Records
-from keepstep.agent.peers.replay_logs import Journals
+from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
+from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
@@ -25,7 +25,7 @@ GRACE_S = 0.25
 MAX_CALLS = 64
 
 
-class Fetching:
+class StateLookup:
     """Serves the Fetch requests of this node's workers."""
 
     def __init__(
@@ -33,15 +33,15 @@ class Fetching:
         node: str,
         token: str,
         announcements: Announcements,
-        records: Records,
-        journals: Journals,
+        records: LocalRecords,
+        replay_logs: ReplayLogs,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._node = node
         self._token = token
         self._announcements = announcements
         self._records = records
-        self._journals = journals
+        self._replay_logs = replay_logs
         self._tls = tls
         self._calls = asyncio.Semaphore(MAX_CALLS)
 
@@ -50,11 +50,11 @@ class Fetching:
         found.
         """
         if fetch.what == "journal":
-            return await self._journal(fetch)
+            return await self._replay_log(fetch)
         search = _Search(self._records.find(fetch.rank, fetch.lineage), set(self._records.steps(fetch.rank)))
-        predecessor = next((w for w in self._announcements.players(fetch.rank) if w != worker), None)
+        predecessor = next((w for w in self._announcements.rank_history(fetch.rank) if w != worker), None)
         if not search.ended(predecessor):
-            async for node, answer in self._ask_all(self._question(fetch), search.successful):
+            async for node, answer in self._ask_all(self._peer_request(fetch), search.successful):
                 search.take(node, answer)
                 if search.ended(predecessor):
                     break
@@ -64,21 +64,21 @@ class Fetching:
         holder = self._others().get(best.node, own_address) if digests_of(best.data) else ""
         return Fetched(request=fetch.request, data=best.data, detail=best.describe(), holder=holder)
 
-    async def _journal(self, fetch: Fetch) -> Fetched:
+    async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
-        data = self._journals.get(fetch.rank, whole=whole)
+        data = self._replay_logs.get(fetch.rank, whole=whole)
         if data is None:
-            async for _, answer in self._ask_all(self._question(fetch), lambda: False):
+            async for _, answer in self._ask_all(self._peer_request(fetch), lambda: False):
                 if answer is not None and answer.data is not None:
                     data = answer.data
-                    self._journals.adopt(fetch.rank, data, whole=whole)
+                    self._replay_logs.adopt(fetch.rank, data, whole=whole)
                     break
         detail = "" if data is not None else f"no replay log of rank {fetch.rank} is stored on this node"
         if data is None and self._others():
             detail = f"no replay log of rank {fetch.rank} is stored on any node"
         return Fetched(request=fetch.request, data=data, detail=detail)
 
-    def _question(self, fetch: Fetch) -> PeerFetch:
+    def _peer_request(self, fetch: Fetch) -> PeerFetch:
         return PeerFetch(
             what=fetch.what,
             rank=fetch.rank,
@@ -96,13 +96,11 @@ class Fetching:
         return dict(sorted(others, key=lambda item: (item[0] not in keepers, item[0])))
 
     async def _ask_all(
-        self, question: PeerFetch, satisfied: Callable[[], bool]
+        self, request: PeerFetch, satisfied: Callable[[], bool]
     ) -> AsyncIterator[tuple[str, PeerFetched | None]]:
         """Yield each agent's reply as it arrives, or None for an agent that fails or misses the deadline."""
         deadline_s = time.monotonic() + DEADLINE_S
-        tasks = {
-            asyncio.create_task(self._ask(peer, question)): node for node, peer in self._others().items()
-        }
+        tasks = {asyncio.create_task(self._ask(peer, request)): node for node, peer in self._others().items()}
         waiting, in_grace = set(tasks), False
         try:
             while waiting:
@@ -124,33 +122,35 @@ class Fetching:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask(self, peer: str, question: PeerFetch) -> PeerFetched | None:
+    async def _ask(self, peer: str, request: PeerFetch) -> PeerFetched | None:
         try:
             async with self._calls:
                 answer = await call(
-                    peer, question, token=self._token, node=self._node, timeout_s=DEADLINE_S, tls=self._tls
+                    peer, request, token=self._token, node=self._node, timeout_s=DEADLINE_S, tls=self._tls
                 )
         except CALL_FAILURES:
             return None
         return answer if isinstance(answer, PeerFetched) else None
 
     def _explain(self, fetch: Fetch, search: _Search) -> str:
-        if not self._announcements.players(fetch.rank):
+        if not self._announcements.rank_history(fetch.rank):
             return f"no worker has run rank {fetch.rank} since the last full start"
         where = "on any node" if self._others() else "on this node"
-        kept = f"stored steps are {sorted(search.steps)}" if search.steps else f"none is stored {where}"
-        unheard = f" (no reply from {', '.join(sorted(search.silent))})" if search.silent else ""
+        stored = f"stored steps are {sorted(search.steps)}" if search.steps else f"none is stored {where}"
+        missing_replies = (
+            f" (no reply from {', '.join(sorted(search.unresponsive))})" if search.unresponsive else ""
+        )
         lineage = fetch.lineage or "(initial)"
-        return f"no state record of rank {fetch.rank} matches lineage {lineage}: {kept}{unheard}"
+        return f"no state record of rank {fetch.rank} matches lineage {lineage}: {stored}{missing_replies}"
 
 
 @dataclass
 class _Search:
     """The best record so far, the steps seen and the nodes that did not reply."""
 
-    best: Found | None
+    best: RecordMatch | None
     steps: set[int]
-    silent: list[str] = field(default_factory=list)
+    unresponsive: list[str] = field(default_factory=list)
 
     def successful(self) -> bool:
         return self.best is not None
@@ -161,12 +161,12 @@ class _Search:
 
     def take(self, node: str, answer: PeerFetched | None) -> None:
         if answer is None:
-            self.silent.append(node)
+            self.unresponsive.append(node)
             return
         self.steps.update(answer.steps)
         if answer.data is None:
             return
-        found = Found(
+        found = RecordMatch(
             kind=answer.kind,
             step=answer.step,
             worker=answer.worker,

@@ -18,7 +18,7 @@ from keepstep.core.events import ReachabilityChanged
 PAUSE_S = 0.5
 
 
-async def keep_knocking(
+async def probe_backup_node(
     node: str, announcements: Announcements, send: Callable[[ReachabilityChanged], None]
 ) -> None:
     """Report each failed probe and the first successful one after a failure. Runs until cancelled."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from keepstep.agent.peers.backup_store import KeptRecords
+from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.chunks import Chunk, read_chunk
 from keepstep.wire.messages import PeerFetch, PeerFetched
@@ -16,7 +16,7 @@ from keepstep.wire.shared_memory import Page
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
+class RecordMatch:
     """A matching state record. `node` is its location ("" for this node). Other fields are as in PeerFetched."""
 
     kind: str
@@ -43,28 +43,28 @@ class Found:
         return f"{self.kind} of step {self.step}, saved by worker {self.worker}{where}"
 
 
-class Records:
+class LocalRecords:
     """Looks up state records. `segment_of` returns the segment of a local worker, live or dead."""
 
     def __init__(
-        self, announcements: Announcements, page_of: Callable[[int], Page | None], kept: KeptRecords
+        self, announcements: Announcements, segment_of: Callable[[int], Page | None], backups: BackupStore
     ) -> None:
         self._announcements = announcements
-        self._page_of = page_of
-        self._kept = kept
+        self._segment_of = segment_of
+        self._backups = backups
 
-    def find(self, rank: int, lineage: str) -> Found | None:
+    def find(self, rank: int, lineage: str) -> RecordMatch | None:
         """Return the best local record with this lineage."""
-        fitting = [found for found in self._all(rank) if found[0] == lineage]
-        return min((found for _, found in fitting), key=lambda found: found.order, default=None)
+        matching = [found for found in self._all(rank) if found[0] == lineage]
+        return min((found for _, found in matching), key=lambda found: found.order, default=None)
 
     def chunk(self, rank: int, digest: bytes) -> bytes | None:
         """Return a chunk of one of the rank's large records, if it is on this node."""
-        if (kept := self._kept.chunks.get(digest)) is not None:
-            return kept.data
-        for worker in self._announcements.players(rank):
-            page = self._page_of(worker)
-            data = None if page is None else read_chunk(page.path, digest)
+        if (backups := self._backups.chunks.get(digest)) is not None:
+            return backups.data
+        for worker in self._announcements.rank_history(rank):
+            segment = self._segment_of(worker)
+            data = None if segment is None else read_chunk(segment.path, digest)
             if data is not None and Chunk(data).digest == digest:  # a worker may have died while writing it
                 return data
         return None
@@ -89,28 +89,28 @@ class Records:
             final=found.final,
         )
 
-    def _all(self, rank: int) -> list[tuple[str, Found]]:
+    def _all(self, rank: int) -> list[tuple[str, RecordMatch]]:
         """Return (lineage, record) for every local record of a rank."""
-        known = self._announcements
-        every = [
+        membership = self._announcements
+        matches = [
             (
                 record.lineage,
-                Found(
+                RecordMatch(
                     kind=record.kind,
                     step=record.step,
                     worker=worker,
-                    played=known.played_in(rank, worker),
+                    played=membership.last_generation(rank, worker),
                     sequence=record.sequence,
                     final=True,  # a segment holds everything that its worker wrote
                     data=record.payload,
                 ),
             )
-            for worker in known.players(rank)
-            if (page := self._page_of(worker)) is not None
-            for record in page.records()
+            for worker in membership.rank_history(rank)
+            if (segment := self._segment_of(worker)) is not None
+            for record in segment.records()
         ]
-        for worker, generation, record, final in self._kept.of_rank(rank):
-            found = Found(
+        for worker, generation, record, final in self._backups.of_rank(rank):
+            found = RecordMatch(
                 kind=record.kind,
                 step=record.step,
                 worker=worker,
@@ -119,5 +119,5 @@ class Records:
                 final=final,
                 data=record.payload,
             )
-            every.append((record.lineage, found))
-        return every
+            matches.append((record.lineage, found))
+        return matches

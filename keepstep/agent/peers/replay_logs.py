@@ -18,24 +18,24 @@ from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerFetched, PeerReplayLog
 
-HAND_OVER_TIMEOUT_S = 5.0
+BACKUP_TIMEOUT_S = 5.0
 ATTEMPTS = 5
 FIRST_BACKOFF_S = 0.2
-MAX_JOURNALS = 65_536
+MAX_LOGS = 65_536
 _FILE = "journal-"
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Kept:
+class _StoredLog:
     data: bytes
     fresh_since: int
     own: bool  # the rank runs or ran on this node, so the log must be backed up
     whole: bool = False
 
 
-class Journals:
+class ReplayLogs:
     """The replay logs on one node. `run` backs them up until cancelled."""
 
     def __init__(
@@ -45,73 +45,79 @@ class Journals:
         self._token = token
         self._announcements = announcements
         self._tls = tls
-        self._kept: dict[int, _Kept] = {}
-        self._handed: dict[int, tuple[str, int]] = {}  # rank -> (backup address, hash of the log sent)
+        self._logs: dict[int, _StoredLog] = {}
+        self._backed_up: dict[int, tuple[str, int]] = {}  # rank -> (backup address, hash of the log sent)
         self._changed = asyncio.Event()
         self._folder: Path | None = None
 
-    def keep_in(self, folder: Path) -> None:
+    def persist_to(self, folder: Path) -> None:
         """Load the logs in `folder` and persist future ones there for the next agent."""
         for file in folder.glob(f"{_FILE}*"):
             head, _, data = file.read_bytes().partition(b"\n")
-            self._kept[int(file.name.removeprefix(_FILE))] = _Kept(data, **json.loads(head))
+            self._logs[int(file.name.removeprefix(_FILE))] = _StoredLog(data, **json.loads(head))
         self._folder = folder
         self._changed.set()
 
     def keep(self, rank: int, data: bytes, *, whole: bool = False) -> None:
         """Store a local worker's replay log, replacing the rank's previous one."""
-        self._put(rank, _Kept(data, self._announcements.fresh_since, own=True, whole=whole))
+        self._put(rank, _StoredLog(data, self._announcements.fresh_since, own=True, whole=whole))
         self._changed.set()
 
     def adopt(self, rank: int, data: bytes, *, whole: bool) -> None:
         """Store the fetched log of a rank that a local worker is about to take over or warm up for."""
         self.keep(rank, data, whole=whole)
 
-    def take(self, handed: PeerReplayLog) -> None:
+    def take(self, backup: PeerReplayLog) -> None:
         """Store a backup sent by another agent."""
-        old = self._kept.get(handed.rank)
+        old = self._logs.get(backup.rank)
         if old is not None and (
-            old.fresh_since > handed.fresh_since or (old.own and (old.whole or not handed.whole))
+            old.fresh_since > backup.fresh_since or (old.own and (old.whole or not backup.whole))
         ):
             return
-        if old is not None or len(self._kept) < MAX_JOURNALS:
+        if old is not None or len(self._logs) < MAX_LOGS:
             own = old is not None and old.own
-            self._put(handed.rank, _Kept(handed.data, handed.fresh_since, own=own, whole=handed.whole))
+            self._put(backup.rank, _StoredLog(backup.data, backup.fresh_since, own=own, whole=backup.whole))
 
     def get(self, rank: int, *, whole: bool = False) -> bytes | None:
         """Return a rank's log since the last full restart. With `whole`, it must include the first steps."""
-        kept = self._kept.get(rank)
-        if kept is None or kept.fresh_since < self._announcements.fresh_since or (whole and not kept.whole):
+        stored = self._logs.get(rank)
+        if (
+            stored is None
+            or stored.fresh_since < self._announcements.fresh_since
+            or (whole and not stored.whole)
+        ):
             return None
-        return kept.data
+        return stored.data
 
     def answer(self, fetch: PeerFetch) -> PeerFetched:
         """Reply to another agent's request."""
-        kept = self._kept.get(fetch.rank)
+        stored = self._logs.get(fetch.rank)
         if (
-            kept is None
-            or kept.fresh_since < fetch.fresh_since
-            or (fetch.lineage == WHOLE and not kept.whole)
+            stored is None
+            or stored.fresh_since < fetch.fresh_since
+            or (fetch.lineage == WHOLE and not stored.whole)
         ):
             return PeerFetched(data=None)
-        return PeerFetched(data=kept.data)
+        return PeerFetched(data=stored.data)
 
     def announced(self) -> None:
         """Trigger a backup, because the backup node may have changed."""
         self._changed.set()
 
-    def _put(self, rank: int, kept: _Kept) -> None:
-        if self._kept.get(rank) == kept:
+    def _put(self, rank: int, stored: _StoredLog) -> None:
+        if self._logs.get(rank) == stored:
             return
-        self._kept[rank] = kept
+        self._logs[rank] = stored
         if self._folder is None:
             return
-        draft = self._folder / f".{_FILE}{rank}"
-        head = json.dumps({"fresh_since": kept.fresh_since, "own": kept.own, "whole": kept.whole}).encode()
+        temporary = self._folder / f".{_FILE}{rank}"
+        head = json.dumps(
+            {"fresh_since": stored.fresh_since, "own": stored.own, "whole": stored.whole}
+        ).encode()
         try:
-            with open(draft, "wb", opener=_private) as file:
-                file.write(head + b"\n" + kept.data)
-            draft.rename(self._folder / f"{_FILE}{rank}")
+            with open(temporary, "wb", opener=_private) as file:
+                file.write(head + b"\n" + stored.data)
+            temporary.rename(self._folder / f"{_FILE}{rank}")
         except OSError as error:
             log.error(
                 "cannot persist the replay log of rank %s, so it will be lost if this agent restarts: %s",
@@ -126,36 +132,38 @@ class Journals:
             self._changed.clear()
             backoff_s = FIRST_BACKOFF_S
             for _ in range(ATTEMPTS):
-                if await self._hand_over() or self._changed.is_set():
+                if await self._back_up() or self._changed.is_set():
                     break
                 await asyncio.sleep(backoff_s)
                 backoff_s *= 2
 
-    async def _hand_over(self) -> bool:
+    async def _back_up(self) -> bool:
         """Send the logs that the backup node lacks, and return whether it now has all of them."""
         newest = self._announcements.newest
-        keeper = "" if newest is None else newest.keepers.get(self._node, "")
-        peer = "" if newest is None else newest.peers.get(keeper, "")
-        if not peer or keeper == self._node:
+        backup_node = "" if newest is None else newest.keepers.get(self._node, "")
+        peer = "" if newest is None else newest.peers.get(backup_node, "")
+        if not peer or backup_node == self._node:
             return True
-        for rank, kept in list(self._kept.items()):
-            given = (peer, hash((kept.data, kept.fresh_since, kept.whole)))
-            if not kept.own or self._handed.get(rank) == given:
+        for rank, stored in list(self._logs.items()):
+            version = (peer, hash((stored.data, stored.fresh_since, stored.whole)))
+            if not stored.own or self._backed_up.get(rank) == version:
                 continue
-            message = PeerReplayLog(rank=rank, fresh_since=kept.fresh_since, data=kept.data, whole=kept.whole)
+            message = PeerReplayLog(
+                rank=rank, fresh_since=stored.fresh_since, data=stored.data, whole=stored.whole
+            )
             try:
                 await call(
                     peer,
                     message,
                     token=self._token,
                     node=self._node,
-                    timeout_s=HAND_OVER_TIMEOUT_S,
+                    timeout_s=BACKUP_TIMEOUT_S,
                     tls=self._tls,
                 )
             except CALL_FAILURES as error:
-                log.debug("cannot send the replay log of rank %s to %s: %s", rank, keeper, error)
+                log.debug("cannot send the replay log of rank %s to %s: %s", rank, backup_node, error)
                 return False
-            self._handed[rank] = given
+            self._backed_up[rank] = version
         return True
 
 

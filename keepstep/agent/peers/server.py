@@ -26,7 +26,7 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelc
 HELLO_TIMEOUT_S = 10.0
 # All workers of a job connect at once to the agent that hosts a generation's store.
 MAX_CONNECTIONS = 32_768
-MAX_STRANGERS = 4096
+MAX_UNAUTHENTICATED = 4096
 BACKLOG = 4096
 MAX_UNSENT_BYTES = 4 * MAX_FRAME_BYTES
 WARNING_INTERVAL_S = 10.0
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 Send = Callable[[bytes], None]
 
 
-class Role(Protocol):
+class Handler(Protocol):
     """The handler of an authenticated connection."""
 
     def received(self, data: bytes) -> None:
@@ -48,10 +48,10 @@ class Role(Protocol):
 class Service(Protocol):
     """Admits authenticated peers and creates their sessions."""
 
-    def refusal(self, hello: PeerHello) -> str | None:
+    def rejection_reason(self, hello: PeerHello) -> str | None:
         """Return the reason to reject this peer, or None to accept it."""
 
-    def role_for(self, hello: PeerHello, send: Send) -> Role:
+    def handler_for(self, hello: PeerHello, send: Send) -> Handler:
         """Create the connection's session. `send` queues one frame."""
 
 
@@ -73,7 +73,7 @@ class PeerListener:
         self.node = node
         self.service = service
         self.connections: set[PeerConnection] = set()
-        self.strangers = 0
+        self.unauthenticated = 0
         self.preferred_port = 0  # tried first if `port` is 0
         self._host = host
         self._port = port
@@ -119,13 +119,13 @@ class PeerListener:
         if self._server is not None:
             self._server.close()
         for connection in list(self.connections):
-            connection.cut()
+            connection.abort()
 
-    def cut(self, unwanted: Callable[[PeerHello], bool]) -> None:
+    def abort(self, unwanted: Callable[[PeerHello], bool]) -> None:
         """Abort the authenticated connections that match `unwanted`."""
         for connection in list(self.connections):
             if connection.hello is not None and unwanted(connection.hello):
-                connection.cut()
+                connection.abort()
 
     def warn(self, text: str) -> None:
         """Log a rate-limited warning, so that clients cannot flood the log."""
@@ -141,7 +141,7 @@ class PeerConnection(asyncio.Protocol):
         self.hello: PeerHello | None = None
         self._listener = listener
         self._transport: asyncio.Transport | None = None
-        self._role: Role | None = None
+        self._handler: Handler | None = None
         self._buffer = bytearray()
         self._banner = auth.make_banner()
         self._deadline: asyncio.TimerHandle | None = None
@@ -152,26 +152,26 @@ class PeerConnection(asyncio.Protocol):
         listener = self._listener
         self._transport = transport
         listener.connections.add(self)
-        listener.strangers += 1
-        if listener.strangers > MAX_STRANGERS or len(listener.connections) > MAX_CONNECTIONS:
-            self.cut()
+        listener.unauthenticated += 1
+        if listener.unauthenticated > MAX_UNAUTHENTICATED or len(listener.connections) > MAX_CONNECTIONS:
+            self.abort()
             return
         name = transport.get_extra_info("peername")
         self._peer = format_address(*name[:2]) if name else "unknown address"
         loop = asyncio.get_running_loop()
-        self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.cut)
+        self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.abort)
         transport.write(self._banner)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
         if self.hello is None:
-            self._listener.strangers -= 1
+            self._listener.unauthenticated -= 1
         if self._deadline is not None:
             self._deadline.cancel()
-        if self._role is not None:
-            self._role.closed()
+        if self._handler is not None:
+            self._handler.closed()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the connection."""
         if self._transport is not None:
             self._transport.abort()
@@ -195,30 +195,30 @@ class PeerConnection(asyncio.Protocol):
                 if len(buffer) < 4:
                     return
                 length = int.from_bytes(buffer[:4], "big")
-                limit = MAX_FRAME_BYTES if self._role is not None else auth.MAX_GREETING_BYTES
+                limit = MAX_FRAME_BYTES if self._handler is not None else auth.MAX_GREETING_BYTES
                 if length > limit:
                     raise WireError(f"the frame has {length} bytes, the limit is {limit}")
                 if len(buffer) < 4 + length:
                     return
                 payload = bytes(memoryview(buffer)[4 : 4 + length])
                 del buffer[: 4 + length]
-                if self._role is not None:
-                    self._role.received(payload)
+                if self._handler is not None:
+                    self._handler.received(payload)
                 else:
-                    self._greeted(payload)
+                    self._on_hello(payload)
         except WireError as error:
             self._listener.warn(f"{self._peer}: {error}")
-            self.cut()
+            self.abort()
 
-    def _greeted(self, greeting: bytes) -> None:
+    def _on_hello(self, greeting: bytes) -> None:
         listener = self._listener
-        data = auth.hello_of(listener.token, self._banner, greeting)
+        data = auth.verify_greeting(listener.token, self._banner, greeting)
         if data is None:
             raise WireError("the peer does not have this job's token")
         hello = decode(data)
         if not isinstance(hello, PeerHello):
             raise WireError("the first message was not a PeerHello")
-        reason = self._refusal(hello)
+        reason = self._rejection_reason(hello)
         message = PeerWelcome(node=listener.node) if reason is None else Fenced(reason=reason)
         self.send(auth.reply(listener.token, self._banner, greeting, encode(message)))
         if reason is not None:
@@ -226,13 +226,13 @@ class PeerConnection(asyncio.Protocol):
             assert self._transport is not None
             self._transport.close()  # flushes the reply first
             return
-        listener.strangers -= 1
+        listener.unauthenticated -= 1
         if self._deadline is not None:
             self._deadline.cancel()
         self.hello = hello
-        self._role = listener.service.role_for(hello, self.send)
+        self._handler = listener.service.handler_for(hello, self.send)
 
-    def _refusal(self, hello: PeerHello) -> str | None:
+    def _rejection_reason(self, hello: PeerHello) -> str | None:
         if hello.version != PROTOCOL_VERSION:
             return f"the peer uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
         if hello.to != self._listener.address:
@@ -240,4 +240,4 @@ class PeerConnection(asyncio.Protocol):
                 f"the connection was relayed: it is addressed to {hello.to}, but this is "
                 f"{self._listener.address}"
             )
-        return self._listener.service.refusal(hello)
+        return self._listener.service.rejection_reason(hello)

@@ -14,14 +14,14 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.peers.backup_store import KeptRecords
+from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.client import probe
-from keepstep.agent.peers.lookup import Fetching
-from keepstep.agent.peers.probe import keep_knocking
-from keepstep.agent.peers.rank_state import Records
-from keepstep.agent.peers.replay_logs import Journals
-from keepstep.agent.peers.server import PeerListener, Role, Send
-from keepstep.agent.peers.sessions import AgentRole, KeepRole, StoreRole
+from keepstep.agent.peers.lookup import StateLookup
+from keepstep.agent.peers.probe import probe_backup_node
+from keepstep.agent.peers.rank_state import LocalRecords
+from keepstep.agent.peers.replay_logs import ReplayLogs
+from keepstep.agent.peers.server import Handler, PeerListener, Send
+from keepstep.agent.peers.sessions import AgentHandler, BackupHandler, StoreHandler
 from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.membership import Announcements
@@ -36,7 +36,7 @@ from keepstep.wire.shared_memory import Page
 MAX_PROBES = 32
 MAX_PROBE_S = 30.0
 MAX_FETCHES = 256
-MOST_AHEAD = 1000  # how many generations a remote worker may be ahead of this agent
+MAX_GENERATIONS_AHEAD = 1000  # how many generations a remote worker may be ahead of this agent
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class Peers:
         config: AgentConfig,
         announcements: Announcements,
         store: GenerationStore,
-        page_of: Callable[[int], Page | None],
+        segment_of: Callable[[int], Page | None],
         published: Callable[[], int],
     ) -> None:
         self._node = config.node
@@ -57,13 +57,13 @@ class Peers:
         self._store = store
         self._published = published
         self.world_size = 1 << 31  # until the controller's welcome
-        self.about_controller: Callable[[Any], Any] = _nothing
-        self.kept = KeptRecords(standing=announcements.standing)
-        self.records = Records(announcements, page_of, self.kept)
+        self.on_failover_message: Callable[[Any], Any] = _reject
+        self.backups = BackupStore(generation_of=announcements.generation_of)
+        self.records = LocalRecords(announcements, segment_of, self.backups)
         client_tls = config.peer_client_tls
-        self.journals = Journals(config.node, config.token, announcements, client_tls)
-        self._fetching = Fetching(
-            config.node, config.token, announcements, self.records, self.journals, client_tls
+        self.replay_logs = ReplayLogs(config.node, config.token, announcements, client_tls)
+        self._lookup = StateLookup(
+            config.node, config.token, announcements, self.records, self.replay_logs, client_tls
         )
         self._listener = PeerListener(
             config.advertise,
@@ -80,18 +80,18 @@ class Peers:
         """The address for other nodes."""
         return self._listener.address
 
-    def prefer(self, address: str) -> None:
+    def prefer_address(self, address: str) -> None:
         """Try to reuse the previous agent's port, which other nodes still use."""
         with contextlib.suppress(ValueError):
             self._listener.preferred_port = parse_address(address)[1]
 
-    async def open(self, tell: Callable[[ReachabilityChanged], None] | None = None) -> None:
+    async def open(self, on_reachability: Callable[[ReachabilityChanged], None] | None = None) -> None:
         """Start listening. `on_reachability` receives probe results. Raises UsageError."""
         limits.raise_open_files()
         await self._listener.open()
-        self._spawn(self.journals.run())
-        if tell is not None:
-            self._spawn(keep_knocking(self._node, self._announcements, tell))
+        self._spawn(self.replay_logs.run())
+        if on_reachability is not None:
+            self._spawn(probe_backup_node(self._node, self._announcements, on_reachability))
 
     async def close(self) -> None:
         """Close the listener and all connections, and cancel pending work."""
@@ -103,9 +103,9 @@ class Peers:
     def announce(self, announce: Announce) -> None:
         """Apply a new generation and disconnect the workers that it fences."""
         generation = announce.generation
-        self.kept.announce(generation.number, generation.fresh, self._published())
-        self._listener.cut(lambda hello: self._announcements.fenced(hello.worker) is not None)
-        self.journals.announced()
+        self.backups.announce(generation.number, generation.fresh, self._published())
+        self._listener.abort(lambda hello: self._announcements.fenced(hello.worker) is not None)
+        self.replay_logs.announced()
 
     def fetch(self, worker: int, fetch: Fetch, answer: Callable[[Fetched], None]) -> None:
         """Start a lookup in the background and pass its result to `answer`."""
@@ -118,7 +118,7 @@ class Peers:
             return
 
         async def work() -> None:
-            answer(await self._fetching.fetch(worker, fetch, self.address))
+            answer(await self._lookup.fetch(worker, fetch, self.address))
 
         self._spawn(work())
 
@@ -135,41 +135,43 @@ class Peers:
 
     # ---- listener callbacks ----
 
-    def refusal(self, hello: PeerHello) -> str | None:
+    def rejection_reason(self, hello: PeerHello) -> str | None:
         """Return the reason to reject this peer, or None to accept it."""
         if hello.role == "agent":
             return None
         return self._announcements.fenced(hello.worker)
 
-    def role_for(self, hello: PeerHello, send: Send) -> Role:
+    def handler_for(self, hello: PeerHello, send: Send) -> Handler:
         """Create the session for an authenticated connection."""
         match hello.role:
             case "store":
-                return StoreRole(self._store, send)
+                return StoreHandler(self._store, send)
             case "keep":
-                return KeepRole(hello.worker, self.kept, send, self._doubt, self.records.chunk)
+                return BackupHandler(
+                    hello.worker, self.backups, send, self._validate_record, self.records.chunk
+                )
             case "agent":
-                return AgentRole(self._answer, self._take, self.about_controller, self._node, send)
+                return AgentHandler(self._answer, self._take, self.on_failover_message, self._node, send)
 
-    def _doubt(self, worker: int, record: RecordSent) -> str | None:
+    def _validate_record(self, worker: int, record: RecordSent) -> str | None:
         """Return why a remote worker's record is invalid, or None. The worker may know newer generations."""
         if record.rank >= self.world_size:
             return f"there is no rank {record.rank}"
-        known = self._announcements
-        own, newest = known.rank_of(worker), known.generation
+        membership = self._announcements
+        own, newest = membership.rank_of(worker), membership.generation
         if own is not None and own != record.rank:
             return f"it runs rank {own} but sent rank {record.rank}"
-        if known.certain and newest is not None and record.generation > newest + MOST_AHEAD:
+        if membership.certain and newest is not None and record.generation > newest + MAX_GENERATIONS_AHEAD:
             return f"generation {record.generation} was never announced, the newest is {newest}"
         return None
 
     def _answer(self, fetch: PeerFetch) -> PeerFetched:
-        return self.journals.answer(fetch) if fetch.what == "journal" else self.records.answer(fetch)
+        return self.replay_logs.answer(fetch) if fetch.what == "journal" else self.records.answer(fetch)
 
-    def _take(self, journal: PeerReplayLog) -> None:
-        if not 0 <= journal.rank < self.world_size:
-            raise WireError(f"received a replay log, but there is no rank {journal.rank}")
-        self.journals.take(journal)
+    def _take(self, replay_log: PeerReplayLog) -> None:
+        if not 0 <= replay_log.rank < self.world_size:
+            raise WireError(f"received a replay log, but there is no rank {replay_log.rank}")
+        self.replay_logs.take(replay_log)
 
     # ---- tasks ----
 
@@ -184,5 +186,5 @@ class Peers:
             log.error("a request between nodes failed", exc_info=task.exception())
 
 
-def _nothing(message: Any) -> Any:
+def _reject(message: Any) -> Any:
     raise WireError(f"{type(message).__name__} is not a valid request for this agent")

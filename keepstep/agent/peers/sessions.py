@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.agent.peers.backup_store import KeptRecords
+from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.server import Send
 from keepstep.agent.peers.store import GenerationStore, StoreSession
 from keepstep.errors import WireError
@@ -15,7 +15,7 @@ from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PeerFetch, PeerFetched, PeerReplayLog, PeerWelcome
 
 
-class StoreRole:
+class StoreHandler:
     """Serves this node's store to a remote worker that is connecting its process groups."""
 
     def __init__(self, store: GenerationStore, send: Send) -> None:
@@ -28,7 +28,7 @@ class StoreRole:
         self._session.closed()
 
 
-class KeepRole:
+class BackupHandler:
     """Receives a remote worker's state records and acknowledges each one.
 
     A replacement downloads the chunks of a large record over the same kind of connection.
@@ -37,22 +37,22 @@ class KeepRole:
     def __init__(
         self,
         worker: int,
-        kept: KeptRecords,
+        backups: BackupStore,
         send: Send,
-        doubt: Callable[[int, RecordSent], str | None],
+        validate: Callable[[int, RecordSent], str | None],
         find_chunk: Callable[[int, bytes], bytes | None] = lambda rank, digest: None,
     ) -> None:
         self._worker = worker
-        self._kept = kept
+        self._backups = backups
         self._send = send
-        self._doubt = doubt
+        self._validate = validate
         self._find_chunk = find_chunk
         self._last = b""
         self._staged: set[chunks.Chunk] = set()  # held until the record that lists them arrives
 
     def received(self, data: bytes) -> None:
         if data.startswith(chunks.PUT):
-            if (chunk := self._kept.chunks.add(data[1:])) is not None:
+            if (chunk := self._backups.chunks.add(data[1:])) is not None:
                 self._staged.add(chunk)
         elif data.startswith(chunks.GET):
             self._send(self._find_chunk(*chunks.unpack_request(data)) or b"")
@@ -62,30 +62,30 @@ class KeepRole:
 
     def _keep(self, data: bytes) -> None:
         record = unpack_record(data, self._last)
-        reason = self._doubt(self._worker, record)
+        reason = self._validate(self._worker, record)
         if reason is not None:
             raise WireError(f"worker {self._worker} sent a state record that is not its own: {reason}")
         self._last = record.payload
-        self._send(pack_ack(record.sequence, self._kept.keep(self._worker, record)))
+        self._send(pack_ack(record.sequence, self._backups.keep(self._worker, record)))
 
     def closed(self) -> None:
         self._staged.clear()
 
 
-class AgentRole:
+class AgentHandler:
     """Serves another agent's lookups, replay log backups and failover messages."""
 
     def __init__(
         self,
         fetch: Callable[[PeerFetch], PeerFetched],
         take: Callable[[PeerReplayLog], None],
-        about_controller: Callable[[Any], Any],
+        on_failover_message: Callable[[Any], Any],
         node: str,
         send: Send,
     ) -> None:
         self._fetch = fetch
         self._take = take
-        self._about_controller = about_controller
+        self._on_failover_message = on_failover_message
         self._node = node
         self._send = send
 
@@ -98,7 +98,7 @@ class AgentRole:
                 self._take(message)
                 self._send(encode(PeerWelcome(node=self._node)))
             case _:
-                self._send(encode(self._about_controller(message)))
+                self._send(encode(self._on_failover_message(message)))
 
     def closed(self) -> None:
         pass

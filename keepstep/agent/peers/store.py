@@ -32,7 +32,7 @@ Answer = Callable[[StoreReply], None]
 _GENERATION = re.compile(r"g(\d{1,18})/")
 
 
-class _RefusedError(Exception):
+class _RejectedError(Exception):
     """The request is invalid. The message is returned to the worker."""
 
 
@@ -63,7 +63,7 @@ class GenerationStore:
         for key in [key for key in self._values if self._is_past(key)]:
             self._drop(key)
         for wait in {wait for key, waits in self._waits.items() if self._is_past(key) for wait in waits}:
-            self._give_up(wait, "this generation is over")
+            self._fail(wait, "this generation is over")
 
     def serve(self, request: StoreRequest, answer: Answer) -> Callable[[], None] | None:
         """Serve a request. If it blocks, return a function that cancels it."""
@@ -72,8 +72,8 @@ class GenerationStore:
             if request.op == "gather":
                 request = self._gather(request)
             reply = self._blocking(request, answer) if request.op in ("get", "wait") else self._do(request)
-        except _RefusedError as refused:
-            reply = StoreReply(request=request.request, ok=False, detail=str(refused))
+        except _RejectedError as error:
+            reply = StoreReply(request=request.request, ok=False, detail=str(error))
         if isinstance(reply, _Wait):
             wait = reply
             return lambda: self._forget(wait)
@@ -83,18 +83,18 @@ class GenerationStore:
     def _check(self, request: StoreRequest) -> None:
         one_key = request.op in ("set", "add", "compare_set", "gather")
         if one_key and len(request.keys) != 1:
-            raise _RefusedError(f"{request.op} takes one key, not {len(request.keys)}")
+            raise _RejectedError(f"{request.op} takes one key, not {len(request.keys)}")
         if not request.keys and request.op != "num_keys":
-            raise _RefusedError(f"{request.op} needs a key")
+            raise _RejectedError(f"{request.op} needs a key")
         if request.op == "gather" and not 1 <= request.amount <= MAX_PARTS:
-            raise _RefusedError(f"gather takes 1 to {MAX_PARTS} parts, not {request.amount}")
+            raise _RejectedError(f"gather takes 1 to {MAX_PARTS} parts, not {request.amount}")
         if len(request.value) > MAX_VALUE_BYTES:
-            raise _RefusedError(f"value of {len(request.value)} bytes is larger than {MAX_VALUE_BYTES}")
+            raise _RejectedError(f"value of {len(request.value)} bytes is larger than {MAX_VALUE_BYTES}")
         for key in request.keys:
             if not key or len(key) > MAX_KEY_CHARS:
-                raise _RefusedError(f"a key has 1 to {MAX_KEY_CHARS} characters, not {len(key)}")
+                raise _RejectedError(f"a key has 1 to {MAX_KEY_CHARS} characters, not {len(key)}")
             if self._is_past(key) and request.op not in ("delete", "num_keys"):
-                raise _RefusedError("this generation is over")
+                raise _RejectedError("this generation is over")
 
     def _do(self, request: StoreRequest) -> StoreReply:
         number = 0
@@ -120,12 +120,12 @@ class GenerationStore:
         if not missing:
             return self._found(request)
         if request.timeout_s <= 0:
-            raise _RefusedError("timeout")
+            raise _RejectedError("timeout")
         if self._wait_count >= MAX_WAITS:
-            raise _RefusedError(f"more than {MAX_WAITS} requests are waiting")
+            raise _RejectedError(f"more than {MAX_WAITS} requests are waiting")
         wait = _Wait(request, answer, missing)
         wait.timer = asyncio.get_running_loop().call_later(
-            min(request.timeout_s, MAX_TIMEOUT_S), self._give_up, wait, "timeout"
+            min(request.timeout_s, MAX_TIMEOUT_S), self._fail, wait, "timeout"
         )
         self._wait_count += 1
         for key in missing:
@@ -138,29 +138,29 @@ class GenerationStore:
         The combined value is built once. Looking up every part for every rank would be quadratic.
         """
         prefix, count = request.keys[0], request.amount
-        whole = f"{prefix}*{count}"
-        if whole not in self._values and whole not in self._gathering:
+        combined = f"{prefix}*{count}"
+        if combined not in self._values and combined not in self._gathering:
             keys = tuple(f"{prefix}{part}" for part in range(count))
 
             def gathered(reply: StoreReply) -> None:
-                self._gathering.pop(whole, None)
+                self._gathering.pop(combined, None)
                 if reply.ok:
-                    self._set(whole, pack_parts(reply.values))
+                    self._set(combined, pack_parts(reply.values))
 
             parts = self._blocking(replace(request, op="get", keys=keys, timeout_s=MAX_TIMEOUT_S), gathered)
             if isinstance(parts, _Wait):
-                self._gathering[whole] = parts
+                self._gathering[combined] = parts
             else:
                 gathered(parts)
-        return replace(request, op="get", keys=(whole,))
+        return replace(request, op="get", keys=(combined,))
 
     def _set(self, key: str, value: bytes) -> None:
         old = self._values.get(key)
         if old is None and len(self._values) >= MAX_KEYS:
-            raise _RefusedError(f"the store has reached its limit of {MAX_KEYS} keys")
+            raise _RejectedError(f"the store has reached its limit of {MAX_KEYS} keys")
         grown = self._bytes + len(value) - len(old or b"")
         if grown > MAX_STORE_BYTES:
-            raise _RefusedError(f"the store would hold more than {MAX_STORE_BYTES} bytes")
+            raise _RejectedError(f"the store would hold more than {MAX_STORE_BYTES} bytes")
         self._values[key] = value
         self._bytes = grown
         for wait in list(self._waits.get(key, ())):
@@ -175,9 +175,9 @@ class GenerationStore:
         try:
             number = int(text) + amount
         except ValueError:
-            raise _RefusedError(f"{key} holds {len(text)} bytes that are not a number") from None
+            raise _RejectedError(f"{key} holds {len(text)} bytes that are not a number") from None
         if not -(1 << 63) <= number < 1 << 63:
-            raise _RefusedError(f"{key} would overflow 64 bits")
+            raise _RejectedError(f"{key} would overflow 64 bits")
         self._set(key, str(number).encode())
         return number
 
@@ -204,7 +204,7 @@ class GenerationStore:
         values = tuple(self._values.get(key, b"") for key in request.keys) if request.op == "get" else ()
         return StoreReply(request=request.request, ok=True, values=values)
 
-    def _give_up(self, wait: _Wait, detail: str) -> None:
+    def _fail(self, wait: _Wait, detail: str) -> None:
         self._forget(wait)
         number = 0
         if (parts := self._gathering.get(wait.request.keys[0])) is not None:
@@ -243,14 +243,14 @@ class StoreSession:
             raise WireError(f"{type(request).__name__} is not allowed on a store connection")
         if request.request in self._waiting:
             raise WireError(f"store request {request.request} is still pending")
-        give_up = self._store.serve(request, self._answer)
-        if give_up is not None:
-            self._waiting[request.request] = give_up
+        cancel = self._store.serve(request, self._answer)
+        if cancel is not None:
+            self._waiting[request.request] = cancel
 
     def closed(self) -> None:
         """Cancel the pending requests."""
-        for give_up in self._waiting.values():
-            give_up()
+        for cancel in self._waiting.values():
+            cancel()
         self._waiting.clear()
 
     def _answer(self, reply: StoreReply) -> None:

@@ -18,8 +18,8 @@ from keepstep.core.events import HealthSeen, SignalSeen
 
 # An unchanged reading is repeated once per this many progress reports.
 REPEATED_ONCE_IN = 60
-SELDOM_S = 2.0  # filter only above this progress interval (400 nodes)
-MOVED_PART = 0.05  # a change counts if it exceeds this fraction of the limit, or else of the last value
+FILTER_ABOVE_S = 2.0  # filter only above this progress interval (400 nodes)
+CHANGE_FRACTION = 0.05  # a change counts if it exceeds this fraction of the limit, or else of the last value
 MAX_READINGS = 1024
 
 
@@ -35,7 +35,7 @@ async def watch_health(watch: HealthWatch | None, send: Callable[[HealthSeen], N
         await watch.run(send)
 
 
-class News:
+class HealthFilter:
     """Passes changed readings to `send` immediately and unchanged ones once per `interval_s`.
 
     `judged_above` maps a kind of reading to the value above which the job's policy needs every reading.
@@ -45,14 +45,14 @@ class News:
         self.interval_s = 0.0
         self.judged_above: Mapping[str, float] = {}
         self._send = send
-        self._told: OrderedDict[tuple[str, str, str, int | None], tuple[SignalSeen, float]] = OrderedDict()
+        self._sent: OrderedDict[tuple[str, str, str, int | None], tuple[SignalSeen, float]] = OrderedDict()
         self._offset = random.random()  # spreads out the repeats of nodes that started together
 
-    def keep_pace(self, progress_s: float) -> None:
+    def set_progress_interval(self, progress_s: float) -> None:
         """Set the repeat interval from the progress interval. Small clusters send every reading."""
-        self.interval_s = REPEATED_ONCE_IN * progress_s if progress_s > SELDOM_S else 0.0
+        self.interval_s = REPEATED_ONCE_IN * progress_s if progress_s > FILTER_ABOVE_S else 0.0
 
-    def pass_on(self, seen: HealthSeen) -> None:
+    def submit(self, seen: HealthSeen) -> None:
         now_s = time.monotonic()
         signals = tuple([signal for signal in seen.signals if self._is_due(signal, now_s)])
         if signals or seen.timed:
@@ -60,24 +60,24 @@ class News:
 
     def _is_due(self, signal: SignalSeen, now_s: float) -> bool:
         key = (signal.source, signal.kind, signal.device, signal.slot)
-        before, told_s = self._told.pop(key, (None, 0.0))
+        before, sent_s = self._sent.pop(key, (None, 0.0))
         if (
             self.interval_s
             and before is not None
-            and self._turn(told_s) == self._turn(now_s)
-            and not self._is_news(before, signal)
+            and self._period(sent_s) == self._period(now_s)
+            and not self._has_changed(before, signal)
         ):
-            self._told[key] = before, told_s
+            self._sent[key] = before, sent_s
             return False
-        self._told[key] = signal, now_s
-        if len(self._told) > MAX_READINGS:
-            self._told.popitem(last=False)
+        self._sent[key] = signal, now_s
+        if len(self._sent) > MAX_READINGS:
+            self._sent.popitem(last=False)
         return True
 
-    def _turn(self, at_s: float) -> int:
+    def _period(self, at_s: float) -> int:
         return int(at_s / self.interval_s + self._offset)
 
-    def _is_news(self, before: SignalSeen, now: SignalSeen) -> bool:
+    def _has_changed(self, before: SignalSeen, now: SignalSeen) -> bool:
         """Return True for an event, a current or previous warning, a changed counter or a significant change."""
         if now.code is not None or now.value is None or before.value is None:
             return True
@@ -87,4 +87,4 @@ class News:
             return True
         if now.counter:
             return now.value != before.value
-        return abs(now.value - before.value) > MOVED_PART * abs(now.limit or before.value)
+        return abs(now.value - before.value) > CHANGE_FRACTION * abs(now.limit or before.value)

@@ -10,7 +10,7 @@ import asyncio
 from keepstep.agent.workers import procfs
 
 # The threads exit one by one as they are scheduled, so check several times.
-LOOKS_S = (0.0, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016)
+POLL_DELAYS_S = (0.0, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016)
 
 
 async def deadly_signal(pid: int) -> int | None:
@@ -18,7 +18,7 @@ async def deadly_signal(pid: int) -> int | None:
 
     Returns None if the process is still running, is exiting normally or is already gone.
     """
-    for pause_s in LOOKS_S:
+    for pause_s in POLL_DELAYS_S:
         await asyncio.sleep(pause_s)
         found = procfs.stat(pid)
         if found is None:

@@ -13,36 +13,36 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from keepstep.agent.tasks import tick
-from keepstep.agent.watchdog.timings import INTERVAL_S, LONGEST_S, Timings
+from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
 from keepstep.agent.workers import procfs
-from keepstep.agent.workers.counters import lie_of, phase_name, step_of
+from keepstep.agent.workers.counters import phase_name, step_of, validation_error
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.core.detection.hangs import Sample, Suspicion, VitalsConfig, VitalsMachine
 from keepstep.core.events import HealthSeen, NodeProgressed
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 # These steps are reported without delay at any cluster size. Once they are known, a failure replaces one rank
 # instead of restarting all of them.
 FIRST_STEPS = 3
 
 
-class Pace:
+class ReportPacer:
     """Limits progress reports to one per `progress_s` seconds."""
 
     def __init__(self) -> None:
-        self.progress_s = LOOK_S
-        self._told_s = 0.0
+        self.progress_s = POLL_INTERVAL_S
+        self._reported_s = 0.0
 
-    def is_due(self, now_s: float, told: int) -> bool:
+    def is_due(self, now_s: float, reported: int) -> bool:
         """Return whether a report is due, and if so count it as sent. `reported` is the last published step
         sent.
         """
-        early = told < FIRST_STEPS
-        if now_s - self._told_s < (LOOK_S if early else self.progress_s) - LOOK_S / 2:
+        early = reported < FIRST_STEPS
+        if now_s - self._reported_s < (POLL_INTERVAL_S if early else self.progress_s) - POLL_INTERVAL_S / 2:
             return False
         # All nodes take the first steps together. Add jitter so that later reports are spread out.
-        self._told_s = now_s - random.random() * self.progress_s if early else now_s
+        self._reported_s = now_s - random.random() * self.progress_s if early else now_s
         return True
 
 
@@ -50,7 +50,7 @@ class Pace:
 TIMED_ONCE_IN = 6
 
 # How often to sample the workers' child processes, which requires scanning every process on the machine.
-KIN_LOOK_S = 1.0
+CHILD_POLL_INTERVAL_S = 1.0
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 # The order of phases within a step. The worker that is furthest behind is the one being waited for. DONE
@@ -58,7 +58,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _ORDER = {"SETUP": 0, "DONE": 1, "BETWEEN": 1, "ASIDE": 1, "STEP": 2, "GATE": 3, "UPDATE": 4, "BLOCK_END": 5}
 
 
-class Vitals:
+class Sampler:
     """Samples the workers until cancelled.
 
     `send` receives NodeProgressed when workers advance, at most once per interval. `suspect` receives each
@@ -67,7 +67,7 @@ class Vitals:
 
     def __init__(
         self,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         *,
         node: str,
@@ -75,44 +75,46 @@ class Vitals:
         suspect: Callable[[Worker, Suspicion], None],
         config: VitalsConfig | None = None,
     ) -> None:
-        self._pace = Pace()
+        self._pacer = ReportPacer()
         self._node = node
         self._workers = workers
         self._announcements = announcements
         self._send = send
         self._suspect = suspect
         self._machine = VitalsMachine(config)
-        self._told: dict[int, int] = {}
-        self._told_published = -1
-        self._kin_due_s = 0.0
-        self._timings = Timings(node, announcements.rank_of)
+        self._reported: dict[int, int] = {}
+        self._reported_published = -1
+        self._children_due_s = 0.0
+        self._timings = TimingReporter(node, announcements.rank_of)
 
     def set_hang_timeout(self, timeout_s: float | None) -> None:
         """Apply the job's `--hang-timeout`. None keeps the configured limit."""
         if timeout_s is not None:
             self._machine.config = replace(self._machine.config, hang_timeout_s=timeout_s)
 
-    def keep_pace(self, progress_s: float) -> None:
+    def set_progress_interval(self, progress_s: float) -> None:
         """Set the report interval and resend all progress, since the controller may have restarted."""
-        self._told, self._told_published = {}, -1
-        self._pace.progress_s = progress_s
-        self._timings.interval_s = min(LONGEST_S, max(INTERVAL_S, TIMED_ONCE_IN * progress_s))
+        self._reported, self._reported_published = {}, -1
+        self._pacer.progress_s = progress_s
+        self._timings.interval_s = min(MAX_INTERVAL_S, max(INTERVAL_S, TIMED_ONCE_IN * progress_s))
 
     async def run(self) -> None:
         while True:
-            await tick(LOOK_S)
+            await tick(POLL_INTERVAL_S)
             now_s = time.monotonic()
-            if self._pace.is_due(now_s, self._told_published):
-                self._tell_progress()
-                if (timed := self._timings.news(self._workers.living(), now_s)) is not None:
+            if self._pacer.is_due(now_s, self._reported_published):
+                self._report_progress()
+                if (timed := self._timings.report(self._workers.living(), now_s)) is not None:
                     self._send(timed)
             watched = [worker for worker in self._workers.living() if not worker.killed_on_purpose]
-            waited = self._waited_for(watched) | {w.number for w in watched if w.waited_elsewhere}
-            kin_s: Mapping[int, float] = {}
-            if now_s >= self._kin_due_s and (doubted := self._machine.in_doubt(now_s) & waited):
-                self._kin_due_s = now_s + KIN_LOOK_S
-                kin_s = kin_cpu_s({w.pid for w in watched if w.number in doubted})
-            samples = [s for w in watched if (s := sample_worker(w, w.number in waited, kin_s)) is not None]
+            waited = self._waited_for(watched) | {w.number for w in watched if w.blocks_other_nodes}
+            children_s: Mapping[int, float] = {}
+            if now_s >= self._children_due_s and (suspicious := self._machine.in_doubt(now_s) & waited):
+                self._children_due_s = now_s + CHILD_POLL_INTERVAL_S
+                children_s = children_cpu_s({w.pid for w in watched if w.number in suspicious})
+            samples = [
+                s for w in watched if (s := sample_worker(w, w.number in waited, children_s)) is not None
+            ]
             for suspicion in self._machine.step(samples, now_s):
                 worker = self._workers.get(suspicion.worker)
                 assert worker is not None
@@ -122,41 +124,41 @@ class Vitals:
         """Return the ranks' workers that are furthest behind, provided that another one is ahead."""
         generation = self._announcements.generation
         members = [w for w in watched if self._announcements.rank_of(w.number) is not None]
-        members = [w for w in members if w.page.generation == generation]
-        if len({w.page.loop_exit_step for w in members}) > 1:
+        members = [w for w in members if w.segment.generation == generation]
+        if len({w.segment.loop_exit_step for w in members}) > 1:
             # A rank still in the loop may be blocked by one that left it. The controller handles this case.
             return set()
         # Collective counts are per process, so they are comparable only if the workers started together.
-        comparable = all(self._announcements.since_the_start(w.number) for w in members)
-        far = {
+        comparable = all(self._announcements.is_original_member(w.number) for w in members)
+        positions = {
             w.number: (
-                w.page.step,
-                _ORDER.get(phase_name(w.page), 9),
-                w.page.collectives if comparable else 0,
+                w.segment.step,
+                _ORDER.get(phase_name(w.segment), 9),
+                w.segment.collectives if comparable else 0,
             )
             for w in members
         }
-        least, most = min(far.values(), default=None), max(far.values(), default=None)
-        return {number for number, point in far.items() if point == least != most}
+        least, most = min(positions.values(), default=None), max(positions.values(), default=None)
+        return {number for number, point in positions.items() if point == least != most}
 
-    def _tell_progress(self) -> None:
+    def _report_progress(self) -> None:
         generation = self._announcements.generation
         if generation is None:
             return
         living = self._workers.living()
         # A worker that has not entered the latest generation still reports steps of the previous one.
-        entered = [w for w in living if w.page.generation == generation]
-        steps = {w.number: step for w in entered if (step := step_of(w.page)) is not None}
+        entered = [w for w in living if w.segment.generation == generation]
+        steps = {w.number: step for w in entered if (step := step_of(w.segment)) is not None}
         published = self._workers.published()
-        news = {number: step for number, step in steps.items() if self._told.get(number) != step}
-        if news or published != self._told_published:
-            self._told, self._told_published = steps, published
+        report = {number: step for number, step in steps.items() if self._reported.get(number) != step}
+        if report or published != self._reported_published:
+            self._reported, self._reported_published = steps, published
             self._send(
-                NodeProgressed(node=self._node, generation=generation, published=published, steps=news)
+                NodeProgressed(node=self._node, generation=generation, published=published, steps=report)
             )
 
 
-def kin_cpu_s(leaders: set[int]) -> dict[int, float]:
+def children_cpu_s(leaders: set[int]) -> dict[int, float]:
     """Return the CPU time of all other processes in each leader's session, including exited children."""
     ticks = dict.fromkeys(leaders, 0)
     for pid in procfs.pids():
@@ -166,23 +168,23 @@ def kin_cpu_s(leaders: set[int]) -> dict[int, float]:
     return {leader: spent / _TICKS_PER_S for leader, spent in ticks.items()}
 
 
-def sample_worker(worker: Worker, others_wait: bool, kin_s: Mapping[int, float]) -> Sample | None:
+def sample_worker(worker: Worker, others_wait: bool, children_s: Mapping[int, float]) -> Sample | None:
     """Read the counters of a worker. Returns None if its process is gone."""
     pid = worker.pid
     found = procfs.stat(pid)
     if found is None:
         return None
-    page = worker.page
+    segment = worker.segment
     return Sample(
         worker=worker.number,
         state=found.state,
         cpu_s=found.cpu_ticks / _TICKS_PER_S,
         io_bytes=procfs.io_bytes(pid) or 0,
-        collectives=page.collectives,
-        step=page.step,
-        phase=phase_name(page),
-        phase_age_s=(time.monotonic_ns() - page.phase_since_ns) / 1e9,
+        collectives=segment.collectives,
+        step=segment.step,
+        phase=phase_name(segment),
+        phase_age_s=(time.monotonic_ns() - segment.phase_since_ns) / 1e9,
         others_wait=others_wait,
-        kin_cpu_s=kin_s.get(pid),
-        lie=lie_of(page),
+        kin_cpu_s=children_s.get(pid),
+        lie=validation_error(segment),
     )

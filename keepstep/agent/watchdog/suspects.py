@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, Evidence
+from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, WorkerDiagnostics
 from keepstep.agent.watchdog.sampler import sample_worker
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import KillWorker
@@ -23,13 +23,16 @@ RESUME_GRACE_S = 0.25
 log = logging.getLogger(__name__)
 
 
-class Suspects:
+class SuspectReporter:
     """Reports suspected workers. `published` returns the latest step that all ranks hold."""
 
     def __init__(
-        self, evidence: Evidence, published: Callable[[], int], send: Callable[[WorkerSuspected], None]
+        self,
+        dumps: WorkerDiagnostics,
+        published: Callable[[], int],
+        send: Callable[[WorkerSuspected], None],
     ) -> None:
-        self._evidence = evidence
+        self._dumps = dumps
         self._published = published
         self._send = send
         self._collecting: dict[int, asyncio.Task[None]] = {}
@@ -40,7 +43,7 @@ class Suspects:
         Nothing is sent if the worker resumes in the meantime.
         """
         worker.suspected_since_s = suspicion.since_s
-        facts = {**suspicion.evidence, **self._evidence.at_once(worker, suspicion.reason)}
+        facts = {**suspicion.evidence, **self._dumps.basic_facts(worker, suspicion.reason)}
         collecting = asyncio.create_task(self._collect(worker, facts))
         self._collecting[worker.number] = collecting
         stopped = suspicion.evidence.get("state") == STOPPED
@@ -49,12 +52,12 @@ class Suspects:
             await asyncio.sleep(RESUME_GRACE_S)
         if not worker.alive:
             return  # its exit has already been reported
-        sample = sample_worker(worker, others_wait=True, kin_s={})
+        sample = sample_worker(worker, others_wait=True, children_s={})
         if sample is not None and has_resumed(suspicion, sample):
             log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
             collecting.cancel()
             worker.suspected_since_s = None
-            self._evidence.retract(worker.number)
+            self._dumps.retract(worker.number)
             return
         self._send(
             WorkerSuspected(
@@ -76,7 +79,7 @@ class Suspects:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DEADLINE_S):
                     await asyncio.wait({collecting})
-                    await self._evidence.devices_read(worker.number)
+                    await self._dumps.wait_for_devices(worker.number)
             collecting.cancel()
         worker.killed_on_purpose = True
         if not await worker.process.end(action.grace_s):
@@ -84,13 +87,13 @@ class Suspects:
 
     def close(self) -> None:
         """Cancel pending diagnostics collection."""
-        self._evidence.close()
+        self._dumps.close()
         for collecting in self._collecting.values():
             collecting.cancel()
 
     async def _collect(self, worker: Worker, facts: dict[str, Any]) -> None:
         try:
-            await self._evidence.of_suspect(worker, facts)
+            await self._dumps.dump_suspect(worker, facts)
         except OSError as error:  # a full disk must not keep a hung worker alive
             log.error("the diagnostics for worker %s are incomplete: %s", worker.number, error)
             facts["incomplete"] = str(error)

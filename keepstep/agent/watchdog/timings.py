@@ -11,38 +11,38 @@ from keepstep.agent.workers.pool import Worker
 from keepstep.core.detection.stragglers import spread
 from keepstep.core.events import ComputeTimed, HealthSeen
 
-INTERVAL_S, LONGEST_S = 2.0, 60.0  # bounds of the report interval
+INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0  # bounds of the report interval
 WINDOW_S = 30.0
-LEAST_STEPS, MOST_STEPS = 20, 100
+MIN_STEPS, MAX_STEPS = 20, 100
 
 
-class Timings:
+class TimingReporter:
     """Builds timing reports. `rank_of` returns a worker's rank, or None for a spare."""
 
     def __init__(self, node: str, rank_of: Callable[[int], int | None]) -> None:
         self.interval_s = INTERVAL_S
         self._node, self._rank_of = node, rank_of
-        self._told: dict[int, int] = {}  # worker -> steps
-        self._told_s = 0.0
+        self._reported: dict[int, int] = {}  # worker -> steps
+        self._reported_s = 0.0
 
-    def news(self, workers: Iterable[Worker], now_s: float) -> HealthSeen | None:
+    def report(self, workers: Iterable[Worker], now_s: float) -> HealthSeen | None:
         """Return a report, or None if the last one is too recent or no step has finished since."""
-        if now_s < self._told_s + self.interval_s:
+        if now_s < self._reported_s + self.interval_s:
             return None
         found = {w.number: one for w in workers if (one := self._timed(w)) is not None}
         steps = {number: one.steps for number, one in found.items()}
-        if steps == self._told:
+        if steps == self._reported:
             return None
-        self._told, self._told_s = steps, now_s
+        self._reported, self._reported_s = steps, now_s
         return HealthSeen(node=self._node, timed=tuple(found.values()))
 
     def _timed(self, worker: Worker) -> ComputeTimed | None:
-        rank, sums = self._rank_of(worker.number), worker.page.sums()
-        if rank is None or sums.steps < LEAST_STEPS:
+        rank, sums = self._rank_of(worker.number), worker.segment.sums()
+        if rank is None or sums.steps < MIN_STEPS:
             return None
         wanted = int(WINDOW_S * sums.steps / max(sums.steps_s, 1e-9))
         # Use at most half of a new worker's steps. Otherwise its window would only grow and never move on.
-        times = worker.page.computed_ns(min(MOST_STEPS, max(LEAST_STEPS, min(wanted, sums.steps // 2))))
+        times = worker.segment.computed_ns(min(MAX_STEPS, max(MIN_STEPS, min(wanted, sums.steps // 2))))
         if not any(times):
             return None  # GPU timings are not available yet
         median_ns, scatter_ns = spread(times)

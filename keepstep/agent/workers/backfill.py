@@ -29,31 +29,31 @@ from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
 
-LOOK_S = 0.02
-ANSWER_S = 2.0  # extra time for the driver to respond
+POLL_INTERVAL_S = 0.02
+DRIVER_TIMEOUT_S = 2.0  # extra time for the driver to respond
 
 
-def await_cleared(device: str, ended: Collection[int], limit_s: float) -> str:
+def wait_until_gpu_free(device: str, ended: Collection[int], limit_s: float) -> str:
     """Wait until `device` lists none of these processes. Return "" on success, or else the reason.
 
     `device` is an index or a UUID, as in CUDA_VISIBLE_DEVICES.
     """
     left = {"the driver does not respond"}
     # Use a thread so that a hung driver cannot block the caller.
-    asking = threading.Thread(target=_ask, args=(device, set(ended), limit_s, left), daemon=True)
-    asking.start()
-    asking.join(limit_s + ANSWER_S)
+    thread = threading.Thread(target=_query_driver, args=(device, set(ended), limit_s, left), daemon=True)
+    thread.start()
+    thread.join(limit_s + DRIVER_TIMEOUT_S)
     return "".join(left)
 
 
-def _ask(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
-    counted = _still_there(device, ended, limit_s)
+def _query_driver(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
+    remaining = _remaining_pids(device, ended, limit_s)
     left.clear()
-    if counted:
-        left.add(f"the driver still lists processes {', '.join(map(str, counted))}")
+    if remaining:
+        left.add(f"the driver still lists processes {', '.join(map(str, remaining))}")
 
 
-def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
+def _remaining_pids(device: str, ended: set[int], limit_s: float) -> list[int]:
     try:
         import pynvml as nvml
     except ImportError:
@@ -72,7 +72,7 @@ def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
             listed = {one.pid for one in nvml.nvmlDeviceGetComputeRunningProcesses(handle)}
             if not (left := sorted(listed & ended)) or time.monotonic() >= until_s:
                 return left
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
     except nvml.NVMLError:
         return []
     finally:
@@ -80,7 +80,7 @@ def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
 
 
 DEFAULT_GRACE_S = 5.0
-REMEMBERED = 64  # exits kept for resending after a reconnect
+MAX_RESENT_EXITS = 64  # exits kept for resending after a reconnect
 CANNOT_RUN_STATUS = 127  # same status as a shell
 SWEEP_INTERVAL_S = 0.01
 DEVICE_LIMIT_S = 5.0  # wait for the driver after the processes have exited
@@ -103,58 +103,58 @@ class _Run:
     process: Process
     device: str
     seen: set[int] = field(default_factory=set)
-    told_s: float | None = None
+    stop_requested_s: float | None = None
     kill_at_s: float = 0.0
 
 
-class Fills:
+class BackfillRunner:
     """Manages this node's backfill runs. `send(event)` notifies the controller."""
 
     def __init__(self, run_dir: Path, send: Callable[[BackfillEnded], None]) -> None:
         self._run_dir = run_dir
         self._send = send
         self._grace_s = DEFAULT_GRACE_S
-        self._pages: Path | None = None
+        self._segments: Path | None = None
         self._guarded = False
         self._guardian: Guardian | None = None
-        self._leaving = False
+        self._shutting_down = False
         self._runs: dict[int, _Run] = {}
         self._ended: dict[int, BackfillEnded] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def begin(self, page_dir: Path, grace_s: float, *, guarded: bool) -> None:
+    def begin(self, segment_dir: Path, grace_s: float, *, guarded: bool) -> None:
         """Configure the runner for a job.
 
         `grace_s` is the delay between SIGTERM and SIGKILL. `guarded` says that `segment_dir` already has a
         guardian.
         """
-        self._pages = page_dir / "fill"  # so that the directory's cleanup also kills backfill jobs
+        self._segments = segment_dir / "fill"  # so that the directory's cleanup also kills backfill jobs
         self._grace_s, self._guarded = grace_s, guarded
 
     @property
-    def known(self) -> dict[int, int]:
+    def reported_runs(self) -> dict[int, int]:
         """The latest run of each backfill job whose exit has been or will be reported."""
         return {event.fill: event.run for event in self._ended.values()} | {
             run.fill: run.run for run in self._runs.values()
         }
 
-    def tell_again(self) -> None:
+    def resend(self) -> None:
         """Resend recent exits, which may have been lost with the connection."""
         for event in self._ended.values():
             self._send(event)
 
-    def carry_out(self, action: StartBackfill | StopBackfill) -> None:
+    def execute(self, action: StartBackfill | StopBackfill) -> None:
         """Start or stop a backfill job. Starts are ignored during shutdown."""
         if isinstance(action, StopBackfill):
             self._end(action)
-        elif not self._leaving and action.fill not in self._runs:
+        elif not self._shutting_down and action.fill not in self._runs:
             self._start(action)
 
     async def end_all(self, grace_s: float = 0.0) -> None:
         """Stop all backfill jobs for shutdown and wait until their processes are gone."""
-        self._leaving = True
+        self._shutting_down = True
         for run in self._runs.values():
-            self._order_to_leave(run, min(grace_s, self._grace_s))
+            self._request_stop(run, min(grace_s, self._grace_s))
         while self._tasks:
             await asyncio.wait(self._tasks)
         if self._guardian is not None:
@@ -163,11 +163,11 @@ class Fills:
 
     def _start(self, action: StartBackfill) -> None:
         """Start the command. A failure to start is reported as an exit."""
-        assert self._pages is not None
+        assert self._segments is not None
         if not self._guarded:
-            self._guardian, self._guarded = Guardian(self._pages), True
+            self._guardian, self._guarded = Guardian(self._segments), True
         self._ended.pop(action.fill, None)
-        mark = str(self._pages / f"{action.fill}-{action.run}")
+        mark = str(self._segments / f"{action.fill}-{action.run}")
         environment = fill_environment(action, mark=mark)
         try:
             output = self._open_log(action.fill)
@@ -185,7 +185,9 @@ class Fills:
                 os.close(output)
         except (OSError, ValueError) as error:
             why = f"cannot start the command: {error}"
-            self._tell(BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why))
+            self._report(
+                BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why)
+            )
             return
         with contextlib.suppress(OSError):  # already exited
             os.setpriority(os.PRIO_PGRP, process.pid, LOWEST_PRIORITY)
@@ -196,27 +198,27 @@ class Fills:
     def _end(self, action: StopBackfill) -> None:
         run = self._runs.get(action.fill)
         if run is not None and run.run == action.run:
-            self._order_to_leave(run, self._grace_s)
+            self._request_stop(run, self._grace_s)
         else:
             unknown = BackfillEnded(fill=action.fill, run=action.run, status=None)
             self._send(self._ended.get(action.fill, unknown))
 
-    def _order_to_leave(self, run: _Run, grace_s: float) -> None:
+    def _request_stop(self, run: _Run, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. A second call can only shorten that period."""
         now_s = time.monotonic()
-        if run.told_s is not None:
+        if run.stop_requested_s is not None:
             run.kill_at_s = min(run.kill_at_s, now_s + grace_s)
             if grace_s <= 0:
                 run.process.kill()
             return
-        run.told_s, run.kill_at_s = now_s, now_s + grace_s
-        self._spawn(self._end_first(run, grace_s))
+        run.stop_requested_s, run.kill_at_s = now_s, now_s + grace_s
+        self._spawn(self._stop_main_process(run, grace_s))
 
-    async def _end_first(self, run: _Run, grace_s: float) -> None:
-        run.seen.update(all_of_them := await asyncio.to_thread(_marked, run.mark))
+    async def _stop_main_process(self, run: _Run, grace_s: float) -> None:
+        run.seen.update(marked := await asyncio.to_thread(_marked_pids, run.mark))
         if grace_s > 0:
-            _signal(all_of_them, signal.SIGTERM)
-        if not await run.process.end(grace_s, told=True):
+            _signal(marked, signal.SIGTERM)
+        if not await run.process.end(grace_s, signalled=True):
             log.error("backfill job %s survived SIGKILL and is stuck in the kernel", run.fill)
 
     def _spawn_sweep(self, run: _Run) -> None:
@@ -225,29 +227,29 @@ class Fills:
 
     async def _sweep(self, run: _Run) -> None:
         """Kill the run's remaining processes, and report its slot as free only once they are gone."""
-        since_s, told = time.monotonic(), False
-        while left := await asyncio.to_thread(_marked, run.mark):
+        since_s, warned = time.monotonic(), False
+        while left := await asyncio.to_thread(_marked_pids, run.mark):
             run.seen.update(left)
             now_s = time.monotonic()
             if now_s >= run.kill_at_s:
                 _signal(left, signal.SIGKILL)
-            if not told and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
-                told = True
+            if not warned and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
+                warned = True
                 log.error(
                     "backfill job %s: cannot kill processes %s, so its slot stays occupied", run.fill, left
                 )
-                if self._leaving:
+                if self._shutting_down:
                     break
-            await asyncio.sleep(1.0 if told else SWEEP_INTERVAL_S)
-        if why := await asyncio.to_thread(await_cleared, run.device, run.seen, DEVICE_LIMIT_S):
+            await asyncio.sleep(1.0 if warned else SWEEP_INTERVAL_S)
+        if why := await asyncio.to_thread(wait_until_gpu_free, run.device, run.seen, DEVICE_LIMIT_S):
             log.error("backfill job %s has exited, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
-        waited_s = 0.0 if run.told_s is None else time.monotonic() - run.told_s
-        self._tell(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
+        waited_s = 0.0 if run.stop_requested_s is None else time.monotonic() - run.stop_requested_s
+        self._report(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
 
-    def _tell(self, event: BackfillEnded) -> None:
+    def _report(self, event: BackfillEnded) -> None:
         self._ended[event.fill] = event
-        while len(self._ended) > REMEMBERED:
+        while len(self._ended) > MAX_RESENT_EXITS:
             del self._ended[next(iter(self._ended))]
         self._send(event)
 
@@ -269,7 +271,7 @@ def _signal(pids: Iterable[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def _marked(mark: str) -> list[int]:
+def _marked_pids(mark: str) -> list[int]:
     """Return the processes that were started with this marker, excluding zombies."""
     found = []
     for pid in procfs.pids():

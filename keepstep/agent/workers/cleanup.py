@@ -29,11 +29,11 @@ SWEEP_DEADLINE_S = 3.0
 log = logging.getLogger(__name__)
 
 OWNER = "owner"
-_PAGES = "pages"
+_SEGMENT_DIR_FILE = "pages"
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
-def make_page_dir(job: str, node: str) -> Path:
+def make_segment_dir(job: str, node: str) -> Path:
     """Create this node's private directory for shared-memory segments.
 
     Raises OSError, or ValueError if the job name is invalid or the job already has an agent for this node.
@@ -60,14 +60,14 @@ def make_socket_dir() -> Path:
 def remake_socket_dir(folder: Path) -> None:
     """Recreate the previous agent's socket directory, the only path that its workers know. Raises OSError."""
     folder.mkdir(mode=0o700, exist_ok=True)
-    if not is_mine(folder):
+    if not is_owned_by_user(folder):
         raise PermissionError(f"{folder} belongs to another user")
     own(folder)
 
 
-def belongs_to(socket_dir: Path, page_dir: Path) -> None:
+def link_socket_dir(socket_dir: Path, segment_dir: Path) -> None:
     """Link a socket directory to its workers, so that it is kept for the next agent while they run."""
-    (socket_dir / _PAGES).write_text(str(page_dir))
+    (socket_dir / _SEGMENT_DIR_FILE).write_text(str(segment_dir))
 
 
 def remove(folder: Path) -> None:
@@ -83,18 +83,18 @@ def remove(folder: Path) -> None:
             folder.parent.rmdir()
 
 
-def users_of(page_dir: Path) -> list[int]:
+def users_of(segment_dir: Path) -> list[int]:
     """Return the workers with a segment in this directory and all their descendants."""
-    within = f"{page_dir}/"
+    within = f"{segment_dir}/"
     return [
         pid for pid in procfs.pids() if procfs.environment(pid).get("KEEPSTEP_PAGE", "").startswith(within)
     ]
 
 
-def end_users_of(page_dir: Path) -> bool:
+def kill_users_of(segment_dir: Path) -> bool:
     """Kill all processes that use the directory. Return False if some remain after SWEEP_DEADLINE_S."""
     deadline = time.monotonic() + SWEEP_DEADLINE_S
-    while found := users_of(page_dir):
+    while found := users_of(segment_dir):
         if time.monotonic() > deadline:
             log.error("cannot kill processes that are stuck in the kernel: %s", found)
             return False
@@ -105,11 +105,11 @@ def end_users_of(page_dir: Path) -> bool:
     return True
 
 
-def end_strangers(page_dir: Path, living: Collection[int]) -> int:
+def kill_orphans(segment_dir: Path, living: Collection[int]) -> int:
     """Kill the directory's processes that belong to no live worker, and return how many there were."""
     found = [
         pid
-        for pid in users_of(page_dir)
+        for pid in users_of(segment_dir)
         if procfs.environment(pid).get("KEEPSTEP_WORKER", "") not in map(str, living)
     ]
     for pid in found:
@@ -128,7 +128,7 @@ def remove_stale() -> list[Path]:
     candidates = [*_find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}"), *_find(SOCKETS, f"{PREFIX}*/{OWNER}")]
     for owner in candidates:
         folder = owner.parent
-        if is_mine(folder) and not _owner_lives(owner) and not users_of(_pages_of(folder)):
+        if is_owned_by_user(folder) and not _owner_is_alive(owner) and not users_of(_segment_dir_of(folder)):
             remove(folder)
             removed.append(folder)
     return removed
@@ -146,10 +146,10 @@ def own(folder: Path) -> None:
     (folder / OWNER).write_text(f"{os.getpid()} {started} {_pid_namespace()}\n")
 
 
-def _pages_of(folder: Path) -> Path:
+def _segment_dir_of(folder: Path) -> Path:
     """Return the segment directory that a socket directory links to, or else the directory itself."""
     try:
-        return Path((folder / _PAGES).read_text())
+        return Path((folder / _SEGMENT_DIR_FILE).read_text())
     except OSError:
         return folder
 
@@ -162,7 +162,7 @@ def _pid_namespace() -> str:
         return "unknown"
 
 
-def is_mine(folder: Path) -> bool:
+def is_owned_by_user(folder: Path) -> bool:
     """Return whether a directory belongs to this user and is not a symlink."""
     try:
         status = folder.lstat()
@@ -171,7 +171,7 @@ def is_mine(folder: Path) -> bool:
     return status.st_uid == os.getuid() and not folder.is_symlink()
 
 
-def _owner_lives(owner: Path) -> bool:
+def _owner_is_alive(owner: Path) -> bool:
     try:
         pid_text, started_text, namespace = owner.read_text().split()
         pid, started = int(pid_text), int(started_text)

@@ -10,29 +10,29 @@ from keepstep.core.job.validation import MOST_STEPS, doubt
 from keepstep.wire.shared_memory import Page
 
 
-def phase_name(page: Page) -> str:
+def phase_name(segment: Page) -> str:
     """Return the name of the worker's phase, or "unknown" for an invalid value."""
     try:
-        return page.phase.name
+        return segment.phase.name
     except ValueError:
         return "unknown"
 
 
-def step_of(page: Page) -> int | None:
+def step_of(segment: Page) -> int | None:
     """Return the number of committed steps, or None if it is implausible."""
-    step = page.step
+    step = segment.step
     return step if step <= MOST_STEPS else None
 
 
-def published_of(page: Page) -> int:
+def published_of(segment: Page) -> int:
     """Return the latest step that all ranks are known to hold, or 0 if it is implausible."""
-    published = page.published
+    published = segment.published
     return published if published <= MOST_STEPS else 0
 
 
-def lie_of(page: Page) -> str:
+def validation_error(segment: Page) -> str:
     """Return why the counters are invalid, or "" if they are valid."""
-    claim = FailureReported(
-        worker=page.worker, generation=0, reason="", step=page.step, published=page.published
+    report = FailureReported(
+        worker=segment.worker, generation=0, reason="", step=segment.step, published=segment.published
     )
-    return doubt(claim, world_size=0, newest=None) or ""
+    return doubt(report, world_size=0, newest=None) or ""

@@ -15,7 +15,7 @@ from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
 
 # Variables that an outer launcher may have set. A script that reads them early would get the wrong rank.
-_FOREIGN = (
+_OUTER_LAUNCHER_VARS = (
     "RANK",
     "GROUP_RANK",
     "ROLE_RANK",
@@ -25,9 +25,9 @@ _FOREIGN = (
     "MASTER_PORT",
     "LOCAL_RANK",
 )
-_FOREIGN_PREFIX = "TORCHELASTIC_"
+_OUTER_LAUNCHER_PREFIX = "TORCHELASTIC_"
 # Launcher settings that workers do not inherit. Workers get the token as KEEPSTEP_TOKEN.
-_LAUNCHERS_OWN = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
+_LAUNCHER_ONLY_VARS = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
 _START_SPARE = (
     "import sys; sys.path.append(sys.path.pop(0)); from keepstep.trainer.runtime import spare_start; "
@@ -36,14 +36,14 @@ _START_SPARE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class WorkerPlacement:
     """A worker's identity, slot and file paths. `rank` is None for a spare."""
 
     worker: int
     node: str
     slot: int
     socket: Path
-    page: Path
+    segment: Path
     stacks: Path
     run_dir: Path
     rank: int | None = None
@@ -69,78 +69,85 @@ def spare_command_line(spec: JobSpec) -> list[str]:
 
 def worker_environment(
     spec: JobSpec,
-    place: Place,
+    placement: WorkerPlacement,
     token: str,
     base: Mapping[str, str] | None = None,
     *,
     tls: TlsFiles | None = None,
 ) -> dict[str, str]:
     """Return a worker's complete environment. A spare sets its own rank variables when it is promoted."""
-    found = _common_environment(spec, os.environ if base is None else base)
-    found.update(
-        KEEPSTEP_SOCKET=str(place.socket),
+    env = _common_environment(spec, os.environ if base is None else base)
+    env.update(
+        KEEPSTEP_SOCKET=str(placement.socket),
         KEEPSTEP_TOKEN=token,
         KEEPSTEP_JOB=spec.job,
-        KEEPSTEP_WORKER=str(place.worker),
-        KEEPSTEP_NODE=place.node,
-        KEEPSTEP_SLOT=str(place.slot),
-        KEEPSTEP_PAGE=str(place.page),
-        KEEPSTEP_STACKS=str(place.stacks),
-        KEEPSTEP_RUN_DIR=str(place.run_dir),
+        KEEPSTEP_WORKER=str(placement.worker),
+        KEEPSTEP_NODE=placement.node,
+        KEEPSTEP_SLOT=str(placement.slot),
+        KEEPSTEP_PAGE=str(placement.segment),
+        KEEPSTEP_STACKS=str(placement.stacks),
+        KEEPSTEP_RUN_DIR=str(placement.run_dir),
     )
-    _add_torchrun_variables(found, spec, place)
+    _add_torchrun_variables(env, spec, placement)
     if tls is not None:
-        found.update(tls.environment())
-    return found
+        env.update(tls.environment())
+    return env
 
 
-def _add_torchrun_variables(found: dict[str, str], spec: JobSpec, place: Place) -> None:
+def _add_torchrun_variables(env: dict[str, str], spec: JobSpec, placement: WorkerPlacement) -> None:
     """Add torchrun's variables, except those that depend on launcher flags and come from `spec.env`."""
     per_node = spec.ranks_per_node or spec.world_size
-    found.update(
+    env.update(
         WORLD_SIZE=str(spec.world_size),
         ROLE_WORLD_SIZE=str(spec.world_size),
         GROUP_WORLD_SIZE=str(spec.world_size // per_node),
-        LOCAL_RANK=str(place.slot),
+        LOCAL_RANK=str(placement.slot),
         # Equal on all nodes, including spare nodes, because a script may derive its device mesh from it.
         LOCAL_WORLD_SIZE=str(per_node),
-        TORCHELASTIC_RESTART_COUNT=str(place.restart_count),
+        TORCHELASTIC_RESTART_COUNT=str(placement.restart_count),
         TORCHELASTIC_USE_AGENT_STORE="False",  # rank 0 hosts the store at MASTER_ADDR
-        TORCHELASTIC_ERROR_FILE=str(place.run_dir / "logs" / f"worker-{place.worker}.error.json"),
+        TORCHELASTIC_ERROR_FILE=str(placement.run_dir / "logs" / f"worker-{placement.worker}.error.json"),
     )
-    if place.master_addr:
-        found["MASTER_ADDR"] = place.master_addr
-    if place.rank is not None:
-        found.update(RANK=str(place.rank), ROLE_RANK=str(place.rank), GROUP_RANK=str(place.rank // per_node))
-    if "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in found:  # keepstep.init() overrides only this default
-        found["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = found["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
-    if found.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
-        devices = visible_devices(found.get("CUDA_VISIBLE_DEVICES"))
-        if devices is not None and place.slot >= len(devices):
+    if placement.master_addr:
+        env["MASTER_ADDR"] = placement.master_addr
+    if placement.rank is not None:
+        env.update(
+            RANK=str(placement.rank),
+            ROLE_RANK=str(placement.rank),
+            GROUP_RANK=str(placement.rank // per_node),
+        )
+    if "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in env:  # keepstep.init() overrides only this default
+        env["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = env["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
+    if env.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+        devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
+        if devices is not None and placement.slot >= len(devices):
             raise UsageError(
-                f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {place.slot}"
+                f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {placement.slot}"
             )
-        found.update(LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=devices[place.slot] if devices else str(place.slot))
+        env.update(
+            LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=devices[placement.slot] if devices else str(placement.slot)
+        )
 
 
-def forkserver_environment(spec: JobSpec, page_dir: Path) -> dict[str, str]:
+def forkserver_environment(spec: JobSpec, segment_dir: Path) -> dict[str, str]:
     """Return the fork server's environment. KEEPSTEP_PAGE is set only so that cleanup finds the process."""
-    found = _common_environment(spec, os.environ)
-    own = {name: value for name, value in found.items() if not name.startswith("KEEPSTEP_")}
-    return own | {"KEEPSTEP_PAGE": str(page_dir / "forkserver")}
+    env = _common_environment(spec, os.environ)
+    own = {name: value for name, value in env.items() if not name.startswith("KEEPSTEP_")}
+    return own | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
 
 
 def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str, str]:
-    found = {
+    env = {
         name: value
         for name, value in inherited.items()
-        if name not in (*_FOREIGN, *_LAUNCHERS_OWN) and not name.startswith(_FOREIGN_PREFIX)
+        if name not in (*_OUTER_LAUNCHER_VARS, *_LAUNCHER_ONLY_VARS)
+        and not name.startswith(_OUTER_LAUNCHER_PREFIX)
     }
-    found.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores
+    env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores
     # Iteration order of string sets depends on hashes, and a replacement must match its predecessor.
-    found.setdefault("PYTHONHASHSEED", "0")
-    found.update(spec.env)
-    return found
+    env.setdefault("PYTHONHASHSEED", "0")
+    env.update(spec.env)
+    return env
 
 
 def fill_environment(
@@ -152,23 +159,23 @@ def fill_environment(
     processes.
     """
     inherited = os.environ if base is None else base
-    found = {
+    env = {
         name: value
         for name, value in inherited.items()
-        if name not in _FOREIGN and not name.startswith((_FOREIGN_PREFIX, "KEEPSTEP_"))
+        if name not in _OUTER_LAUNCHER_VARS and not name.startswith((_OUTER_LAUNCHER_PREFIX, "KEEPSTEP_"))
     }
-    found.setdefault("OMP_NUM_THREADS", "1")
-    devices = visible_devices(found.get("CUDA_VISIBLE_DEVICES"))
+    env.setdefault("OMP_NUM_THREADS", "1")
+    devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
     if devices is None:
-        found["CUDA_VISIBLE_DEVICES"] = str(action.slot)
+        env["CUDA_VISIBLE_DEVICES"] = str(action.slot)
     elif action.slot < len(devices):
-        found["CUDA_VISIBLE_DEVICES"] = devices[action.slot]
-    found.update(
+        env["CUDA_VISIBLE_DEVICES"] = devices[action.slot]
+    env.update(
         KEEPSTEP_PAGE=mark,
         KEEPSTEP_FILL=str(action.fill),
         KEEPSTEP_SLOT=str(action.slot),
         KEEPSTEP_NODE=action.node,
     )
     if action.resume:
-        found["KEEPSTEP_RESUME"] = "1"
-    return found
+        env["KEEPSTEP_RESUME"] = "1"
+    return env

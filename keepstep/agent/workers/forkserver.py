@@ -22,16 +22,16 @@ log = logging.getLogger(__name__)
 # Importing from a shared file system can take minutes. A fork takes milliseconds and blocks the agent.
 IMPORT_TIMEOUT_S = 600.0
 FORK_TIMEOUT_S = 10.0
-_MOST_BYTES = 1 << 16
+_MAX_MESSAGE_BYTES = 1 << 16
 
 
 class ForkServer:
     """A server process that has imported `modules`. `environment` holds the variables common to all workers."""
 
     def __init__(self, modules: str, environment: Mapping[str, str]) -> None:
-        self._ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            number = theirs.fileno()
+        self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_socket:
+            number = child_socket.fileno()
             self._process = subprocess.Popen(
                 [sys.executable, "-u", "-m", "keepstep.trainer.forkserver", str(number), modules],
                 env=environment,
@@ -44,19 +44,19 @@ class ForkServer:
 
     async def ready(self) -> str | None:
         """Wait for the imports, and return the reason if they made forking unsafe. Raises UsageError if one fails."""
-        self._ours.setblocking(False)
+        self._socket.setblocking(False)
         try:
-            answer = self._read(
+            reply = self._read(
                 await asyncio.wait_for(
-                    asyncio.get_running_loop().sock_recv(self._ours, _MOST_BYTES), IMPORT_TIMEOUT_S
+                    asyncio.get_running_loop().sock_recv(self._socket, _MAX_MESSAGE_BYTES), IMPORT_TIMEOUT_S
                 )
             )
         except (OSError, TimeoutError) as error:
             raise UsageError(f"--preload: the imports did not finish: {error or 'timed out'}") from None
-        if "error" in answer:
-            raise UsageError(f"--preload: cannot import {answer['error']}")
-        self._ours.settimeout(FORK_TIMEOUT_S)
-        return answer.get("unsafe")
+        if "error" in reply:
+            raise UsageError(f"--preload: cannot import {reply['error']}")
+        self._socket.settimeout(FORK_TIMEOUT_S)
+        return reply.get("unsafe")
 
     def fork(
         self,
@@ -69,28 +69,28 @@ class ForkServer:
         cpus: Collection[int] = (),
     ) -> int:
         """Start `[python, -u, ...]` and return its PID. Raises OSError."""
-        order = {
+        request = {
             "command": list(command),
             "environment": dict(environment),
             "directory": directory,
             "cpus": sorted(cpus),
         }
-        socket.send_fds(self._ours, [json.dumps(order).encode()], [stdout, stderr])
-        answer = self._read(self._ours.recv(_MOST_BYTES))
-        if "error" in answer:
-            raise OSError(answer["error"])
-        return int(answer["pid"])
+        socket.send_fds(self._socket, [json.dumps(request).encode()], [stdout, stderr])
+        reply = self._read(self._socket.recv(_MAX_MESSAGE_BYTES))
+        if "error" in reply:
+            raise OSError(reply["error"])
+        return int(reply["pid"])
 
     def reap(self, pid: int) -> None:
         """Let the server reap a worker whose exit status has been read, which frees its PID."""
         try:
-            self._ours.send(json.dumps({"reap": pid}).encode())
+            self._socket.send(json.dumps({"reap": pid}).encode())
         except OSError:
             pass  # the server has exited and no longer holds the PID
 
     def close(self) -> None:
         """Stop the server but not its workers. Idempotent."""
-        self._ours.close()
+        self._socket.close()
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -102,20 +102,20 @@ class ForkServer:
         return dict(json.loads(data))
 
 
-class Forks:
+class Preloader:
     """Starts the fork server and defers worker starts until its imports have finished."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
         self._loading: asyncio.Task[None] | None = None
-        self._trouble: UsageError | None = None
-        self._postponed: dict[int, Callable[[], None]] = {}  # by worker
+        self._error: UsageError | None = None
+        self._deferred: dict[int, Callable[[], None]] = {}  # by worker
 
     @property
     def server(self) -> ForkServer | None:
         """The fork server, or None if workers start normally. Raises UsageError if the imports failed."""
-        if self._trouble is not None:
-            raise self._trouble
+        if self._error is not None:
+            raise self._error
         return self._server
 
     def load(self, modules: str, environment: Callable[[], Mapping[str, str]]) -> None:
@@ -123,27 +123,27 @@ class Forks:
         if self._loading is None:
             self._server = ForkServer(modules, environment())
             self._loading = asyncio.create_task(self._load(self._server))
-            self._loading.add_done_callback(self._go_on)
+            self._loading.add_done_callback(self._start_deferred)
 
-    def postpone(self, worker: int, start: Callable[[], None]) -> bool:
+    def defer_start(self, worker: int, start: Callable[[], None]) -> bool:
         """If the imports are still running, schedule `start()` for when they finish and return True."""
         if self._loading is None or self._loading.done():
             return False
-        self._postponed[worker] = start
+        self._deferred[worker] = start
         return True
 
-    def call_off(self, worker: int) -> bool:
+    def cancel_start(self, worker: int) -> bool:
         """Cancel a worker's deferred start, and return whether there was one."""
-        return self._postponed.pop(worker, None) is not None
+        return self._deferred.pop(worker, None) is not None
 
     def close(self) -> None:
         """Stop the server. Forked workers keep running."""
         if self._server is not None:
             self._server.close()
 
-    def _go_on(self, _: asyncio.Task[None]) -> None:
-        postponed, self._postponed = self._postponed, {}
-        for start in postponed.values():
+    def _start_deferred(self, _: asyncio.Task[None]) -> None:
+        deferred, self._deferred = self._deferred, {}
+        for start in deferred.values():
             start()
 
     async def _load(self, server: ForkServer) -> None:
@@ -157,4 +157,4 @@ class Forks:
                 )
                 await asyncio.to_thread(server.close)  # releasing a CUDA context can take seconds
         except UsageError as error:
-            self._trouble = error
+            self._error = error

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import resource
 
-ENOUGH_FILES = 65_536
+TARGET_OPEN_FILES = 65_536
 
 _inherited: tuple[int, int] | None = None
 
@@ -17,7 +17,7 @@ def raise_open_files() -> None:
     """Raise the soft limit towards the hard limit at startup, ignoring failures."""
     global _inherited
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = ENOUGH_FILES if hard == resource.RLIM_INFINITY else min(hard, ENOUGH_FILES)
+    wanted = TARGET_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, TARGET_OPEN_FILES)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return
     with contextlib.suppress(OSError, ValueError):
@@ -25,7 +25,7 @@ def raise_open_files() -> None:
         _inherited = _inherited or (soft, hard)
 
 
-def give_back(pid: int) -> None:
+def restore_for_child(pid: int) -> None:
     """Give a new child process the limit that the agent was started with."""
     if _inherited is not None:
         with contextlib.suppress(OSError, ValueError):

@@ -25,7 +25,7 @@ class Announcements:
         self._standing_by: dict[int, StandBy] = {}
         self._released: set[int] = set()
         self._member_since: dict[int, int] = {}
-        self._players: dict[int, dict[int, int]] = {}
+        self._rank_history: dict[int, dict[int, int]] = {}
         self._missed_until = -1  # the latest generation that this node missed
 
     @property
@@ -33,9 +33,9 @@ class Announcements:
         """The number of the latest generation."""
         return None if self.newest is None else self.newest.generation.number
 
-    def whole(self, news: Announce | AnnounceChange) -> Announce:
+    def expand(self, message: Announce | AnnounceChange) -> Announce:
         """Expand a delta into a full announcement. Raises WireError if it does not apply to the known one."""
-        return changed(self.newest, news) if isinstance(news, AnnounceChange) else news
+        return changed(self.newest, message) if isinstance(message, AnnounceChange) else message
 
     def accept(self, announce: Announce) -> bool:
         """Apply an announcement, including a repeated one. Return False if a newer one is known."""
@@ -47,9 +47,9 @@ class Announcements:
         self.newest, self.certain = announce, True
         if generation.fresh and generation.number > self.fresh_since:
             self.fresh_since = generation.number
-            self._players.clear()
+            self._rank_history.clear()
         for rank, worker in enumerate(generation.ranks):
-            self._players.setdefault(rank, {})[worker] = generation.number
+            self._rank_history.setdefault(rank, {})[worker] = generation.number
         for worker in generation.members:
             self._member_since.setdefault(worker, generation.number)
         return True
@@ -63,7 +63,7 @@ class Announcements:
     def released(self, worker: int) -> bool:
         return worker in self._released
 
-    def may_end(self, worker: int) -> bool:
+    def exit_expected(self, worker: int) -> bool:
         """Return whether a worker is expected to exit because it was released or fenced."""
         return worker in self._released or self.fenced(worker) is not None
 
@@ -84,60 +84,60 @@ class Announcements:
             return None
         return f"worker {worker} is not a member of generation {generation.number}: {self.newest.reason}"
 
-    def news_for(self, worker: int) -> Announce | Fenced | None:
+    def announcement_for(self, worker: int) -> Announce | Fenced | None:
         """Return the latest announcement, Fenced for a fenced worker, or None before the first generation."""
         reason = self.fenced(worker)
         return self.newest if reason is None else Fenced(reason=reason)
 
-    def greetings(self, worker: int) -> list[Announce | Fenced | StandBy | Release | SetProtected]:
+    def missed_messages(self, worker: int) -> list[Announce | Fenced | StandBy | Release | SetProtected]:
         """Return the messages that a worker missed before it connected, in order."""
         missed: list[Announce | Fenced | StandBy | Release | SetProtected] = []
         if self.protection is not None:
             missed.append(self.protection)
         if self.standing_by(worker):
             missed.append(self._standing_by[worker])
-        if (news := self.news_for(worker)) is not None:
-            missed.append(news)
+        if (message := self.announcement_for(worker)) is not None:
+            missed.append(message)
         if worker in self._released:
             missed.append(Release(workers=(worker,)))
         return missed
 
-    def players(self, rank: int) -> list[int]:
+    def rank_history(self, rank: int) -> list[int]:
         """Return the workers that have run a rank since the last full restart, most recent first."""
-        found = self._players.get(rank, {})
+        found = self._rank_history.get(rank, {})
         return sorted(found, key=lambda worker: found[worker], reverse=True)
 
-    def played_in(self, rank: int, worker: int) -> int:
+    def last_generation(self, rank: int, worker: int) -> int:
         """Return the latest generation since the last full restart in which a worker ran a rank, or -1."""
-        return self._players.get(rank, {}).get(worker, -1)
+        return self._rank_history.get(rank, {}).get(worker, -1)
 
-    def standing(self, rank: int, worker: int, claimed: int) -> int:
+    def generation_of(self, rank: int, worker: int, claimed: int) -> int:
         """Return the latest generation in which a worker ran a rank, or -1 if none is known.
 
         The worker's `claimed` generation is trusted only if this node missed it, not if it is yet to be
         announced.
         """
-        known = self.played_in(rank, worker)
+        known = self.last_generation(rank, worker)
         return claimed if known < 0 and claimed <= self._missed_until else known
 
-    def speaks_for(self, worker: int, rank: int) -> bool:
+    def may_report_for(self, worker: int, rank: int) -> bool:
         """Return whether a worker runs or ran a rank. Assumes that it does while the membership is uncertain."""
         own = self.rank_of(worker)
         if own is None:
-            return self.newest is None or not self.certain or self.played_in(rank, worker) >= 0
+            return self.newest is None or not self.certain or self.last_generation(rank, worker) >= 0
         return own == rank
 
-    def since_the_start(self, worker: int) -> bool:
+    def is_original_member(self, worker: int) -> bool:
         """Return whether a worker has been a member since the last full restart."""
         return self._member_since.get(worker) == self.fresh_since
 
-    def ranks_played(self, worker: int) -> list[int]:
+    def ranks_run(self, worker: int) -> list[int]:
         """Return the ranks that a worker has run since the last full restart."""
-        return [rank for rank, workers in self._players.items() if worker in workers]
+        return [rank for rank, workers in self._rank_history.items() if worker in workers]
 
     def forget(self, worker: int) -> None:
         """Remove a dead worker from the rank history once its segment is deleted."""
-        for workers in self._players.values():
+        for workers in self._rank_history.values():
             workers.pop(worker, None)
 
     # ---- persistence across agent restarts ----
@@ -151,7 +151,7 @@ class Announcements:
             "standing_by": [as_json(action) for action in self._standing_by.values()],
             "released": sorted(self._released),
             "member_since": list(self._member_since.items()),
-            "players": [[rank, list(workers.items())] for rank, workers in self._players.items()],
+            "players": [[rank, list(workers.items())] for rank, workers in self._rank_history.items()],
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -167,6 +167,6 @@ class Announcements:
         self._standing_by = {action.worker: action for action in map(from_json, state["standing_by"])}
         self._released = set(state["released"])
         self._member_since = {int(worker): int(since) for worker, since in state["member_since"]}
-        self._players = {
-            int(rank): {int(w): int(g) for w, g in players} for rank, players in state["players"]
+        self._rank_history = {
+            int(rank): {int(w): int(g) for w, g in rank_history} for rank, rank_history in state["players"]
         }

@@ -19,17 +19,17 @@ from keepstep.agent.watchdog.oom import OomWatch
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.counters import phase_name, published_of, step_of
 from keepstep.agent.workers.environment import (
-    Place,
+    WorkerPlacement,
     command_line,
     forkserver_environment,
     spare_command_line,
     worker_environment,
 )
-from keepstep.agent.workers.forkserver import Forks
+from keepstep.agent.workers.forkserver import Preloader
 from keepstep.agent.workers.membership import Announcements
 from keepstep.agent.workers.process import Process
 from keepstep.agent.workers.server import Link
-from keepstep.agent.workers.state_file import RememberedWorker
+from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
@@ -52,7 +52,7 @@ class Worker:
 
     number: int
     slot: int
-    page: Page
+    segment: Page
     stacks: Path
     process: Process
     link: Link | None = None
@@ -60,21 +60,21 @@ class Worker:
     suspected_since_s: float | None = None
     killed_on_purpose: bool = False
     died_in: int | None = None
-    waited_mark: tuple[int, ...] | None = None
+    waited_marker: tuple[int, ...] | None = None
     dying: WorkerExited | None = None  # the early exit report, sent while the process is being killed
     before_init: bool = False
     prepare: Prepare | None = None  # resent when a spare that waited before init() reconnects
 
     @property
-    def mark(self) -> tuple[int, ...]:
+    def progress_marker(self) -> tuple[int, ...]:
         """A value that changes whenever the worker makes progress."""
-        page = self.page
-        return page.generation, page.step, page.phase_since_ns, page.collectives
+        segment = self.segment
+        return segment.generation, segment.step, segment.phase_since_ns, segment.collectives
 
     @property
-    def waited_elsewhere(self) -> bool:
+    def blocks_other_nodes(self) -> bool:
         """Whether ranks on other nodes wait for this worker and it has not progressed since they reported it."""
-        return self.waited_mark is not None and self.waited_mark == self.mark
+        return self.waited_marker is not None and self.waited_marker == self.progress_marker
 
     @property
     def alive(self) -> bool:
@@ -90,10 +90,10 @@ class Worker:
         """The exit status from the kernel or the worker's segment. None while it runs or if unknown."""
         if self.alive or self.process.status is not None:
             return self.process.status
-        return self.page.exit_status if self.dying is None else self.dying.status
+        return self.segment.exit_status if self.dying is None else self.dying.status
 
 
-class Workers:
+class WorkerPool:
     """The workers of this node.
 
     `on_exit(worker, event)` runs once a process has exited and its segment has been read. For a process
@@ -120,7 +120,7 @@ class Workers:
         self._on_exit = on_exit
         self._workers: dict[int, Worker] = {}
         self._oom = OomWatch()
-        self._forks = Forks()
+        self._preloader = Preloader()
 
     def __iter__(self) -> Iterator[Worker]:
         return iter(list(self._workers.values()))
@@ -128,7 +128,7 @@ class Workers:
     def get(self, number: int) -> Worker | None:
         return self._workers.get(number)
 
-    def tell(self, number: int, message: object) -> None:
+    def send_to(self, number: int, message: object) -> None:
         """Send a message to a worker if it is connected."""
         worker = self._workers.get(number)
         if worker is not None and isinstance(message, Prepare):
@@ -139,27 +139,27 @@ class Workers:
     def living(self) -> list[Worker]:
         return [worker for worker in self._workers.values() if worker.alive]
 
-    def page_of(self, number: int) -> Page | None:
+    def segment_of(self, number: int) -> Page | None:
         """Return the segment of a live or dead worker, or None if it has been removed."""
         worker = self._workers.get(number)
-        return None if worker is None else worker.page
+        return None if worker is None else worker.segment
 
-    def postpone(self, number: int, spec: JobSpec, page_dir: Path, start: Callable[[], None]) -> bool:
+    def defer_start(self, number: int, spec: JobSpec, segment_dir: Path, start: Callable[[], None]) -> bool:
         """If modules are still being preloaded, schedule `start()` for afterwards and return True."""
         if spec.preload and spec.launch != "program":
-            self._forks.load(spec.preload, partial(forkserver_environment, spec, page_dir))
-        return self._forks.postpone(number, start)
+            self._preloader.load(spec.preload, partial(forkserver_environment, spec, segment_dir))
+        return self._preloader.defer_start(number, start)
 
-    def call_off(self, number: int) -> bool:
+    def cancel_start(self, number: int) -> bool:
         """Cancel a worker's deferred start, and return whether there was one."""
-        return self._forks.call_off(number)
+        return self._preloader.cancel_start(number)
 
     def start(
         self,
         number: int,
         slot: int,
         spec: JobSpec,
-        page_dir: Path,
+        segment_dir: Path,
         socket: Path,
         *,
         rank: int | None = None,
@@ -169,14 +169,14 @@ class Workers:
         """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
         if number in self._workers:
             raise UsageError(f"worker {number} was already started: worker IDs are never reused")
-        page_path, stacks = _files(page_dir, number)
-        page = Page.create(str(page_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
-        place = Place(
+        segment_path, stacks = _files(segment_dir, number)
+        segment = Page.create(str(segment_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
+        placement = WorkerPlacement(
             worker=number,
             node=self._node,
             slot=slot,
             socket=socket,
-            page=page_path,
+            segment=segment_path,
             stacks=stacks,
             run_dir=self._run_dir,
             rank=rank,
@@ -184,22 +184,22 @@ class Workers:
             restart_count=restart_count,
         )
         try:
-            process = self._spawn(spec, place)
+            process = self._spawn(spec, placement)
         except BaseException:
-            page.close()
-            page_path.unlink()
+            segment.close()
+            segment_path.unlink()
             raise
-        worker = Worker(number=number, slot=slot, page=page, stacks=stacks, process=process)
+        worker = Worker(number=number, slot=slot, segment=segment, stacks=stacks, process=process)
         self._workers[number] = worker
         return worker
 
-    def adopt(self, remembered: Iterable[RememberedWorker], page_dir: Path) -> None:
+    def adopt(self, saved: Iterable[SavedWorker], segment_dir: Path) -> None:
         """Adopt a previous agent's workers. Dead ones are included for the state in their segments."""
-        for known in remembered:
+        for known in saved:
             number = known.number
-            page_path, stacks = _files(page_dir, number)
+            segment_path, stacks = _files(segment_dir, number)
             try:
-                page = Page.open(str(page_path))
+                segment = Page.open(str(segment_path))
             except (OSError, WireError) as error:
                 log.error(
                     "cannot adopt worker %s because its shared-memory segment is lost: %s", number, error
@@ -210,11 +210,11 @@ class Workers:
             if known.alive:
                 process = Process.adopt(known.pid, known.started, partial(self._ended, number))
             if process is None:
-                process = Process.past(known.pid, known.started, known.status)
+                process = Process.exited(known.pid, known.started, known.status)
             self._workers[number] = Worker(
                 number=number,
                 slot=known.slot,
-                page=page,
+                segment=segment,
                 stacks=stacks,
                 process=process,
                 python_pid=known.python_pid if process.alive else None,
@@ -225,7 +225,7 @@ class Workers:
         """Return the workers as JSON values for the state file."""
         return [
             asdict(
-                RememberedWorker(
+                SavedWorker(
                     number=worker.number,
                     slot=worker.slot,
                     pid=worker.process.pid,
@@ -239,12 +239,12 @@ class Workers:
             for worker in self._workers.values()
         ]
 
-    def account(self, untold: Collection[int]) -> dict[str, Any]:
+    def hello_fields(self, unreported: Collection[int]) -> dict[str, Any]:
         """Return the worker fields of AgentHello.
 
         Workers in `unreported` are listed as alive, because their detailed exit events are about to be sent.
         """
-        known = [worker for worker in self._workers.values() if worker.number not in untold]
+        known = [worker for worker in self._workers.values() if worker.number not in unreported]
         dead = [worker for worker in known if not worker.alive]
         since = self._announcements.fresh_since
         return {
@@ -252,7 +252,9 @@ class Workers:
             "pids": {w.number: w.python_pid for w in self._workers.values() if w.alive and w.python_pid},
             "exited": {w.number: w.status for w in dead if w.status is not None},
             "finished": tuple(
-                w.number for w in dead if w.page.finished_step is not None and w.page.generation >= since
+                w.number
+                for w in dead
+                if w.segment.finished_step is not None and w.segment.generation >= since
             ),
         }
 
@@ -261,7 +263,7 @@ class Workers:
         # Ignore segments from before a full restart, which would overstate the progress.
         fresh_since = self._announcements.fresh_since
         return max(
-            (published_of(w.page) for w in self._workers.values() if w.page.generation >= fresh_since),
+            (published_of(w.segment) for w in self._workers.values() if w.segment.generation >= fresh_since),
             default=0,
         )
 
@@ -270,7 +272,7 @@ class Workers:
         newest = self._announcements.generation or 0
         for worker in list(self._workers.values()):
             if worker.died_in is not None and self._superseded(worker):  # chunks are large: free them first
-                shutil.rmtree(chunk_directory(worker.page.path), ignore_errors=True)
+                shutil.rmtree(chunk_directory(worker.segment.path), ignore_errors=True)
             if (
                 worker.died_in is not None
                 and worker.died_in + _KEPT_GENERATIONS < newest
@@ -278,8 +280,8 @@ class Workers:
             ):
                 del self._workers[worker.number]
                 self._announcements.forget(worker.number)
-                worker.page.close()
-                for path in (Path(worker.page.path), worker.stacks, Path(ring_path(worker.page.path))):
+                worker.segment.close()
+                for path in (Path(worker.segment.path), worker.stacks, Path(ring_path(worker.segment.path))):
                     with contextlib.suppress(FileNotFoundError):
                         path.unlink()
 
@@ -300,7 +302,7 @@ class Workers:
         spares.
         """
         if self._announcements.newest is None:
-            return phase_name(worker.page) == "PARKED"
+            return phase_name(worker.segment) == "PARKED"
         return worker.number not in self._announcements.newest.generation.members
 
     async def end_all(self, grace_s: float = 0.0) -> None:
@@ -315,31 +317,31 @@ class Workers:
 
     def close(self) -> None:
         """Unmap all segments. The files are removed with their directory."""
-        self._forks.close()
+        self._preloader.close()
         for worker in self._workers.values():
-            worker.page.close()
+            worker.segment.close()
         self._workers.clear()
 
-    def _spawn(self, spec: JobSpec, place: Place) -> Process:
-        stdout, stderr = open_logs(self._run_dir, place.worker)
+    def _spawn(self, spec: JobSpec, placement: WorkerPlacement) -> Process:
+        stdout, stderr = open_logs(self._run_dir, placement.worker)
         command = command_line(spec)
         try:
-            server = self._forks.server
-            if place.rank is None and server is None:
+            server = self._preloader.server
+            if placement.rank is None and server is None:
                 program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
                 if shutil.which(program) is None:
                     raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
                 command = spare_command_line(spec)
             process = (Process.start if server is None else partial(Process.fork, server))(
                 command,
-                worker_environment(spec, place, self._token, tls=self._tls),
+                worker_environment(spec, placement, self._token, tls=self._tls),
                 directory=spec.working_dir or None,
                 stdout=stdout,
                 stderr=stderr,
-                on_exit=partial(self._ended, place.worker),
-                cpus=self._cpus.get(place.slot, ()),
+                on_exit=partial(self._ended, placement.worker),
+                cpus=self._cpus.get(placement.slot, ()),
             )
-            limits.give_back(process.pid)
+            limits.restore_for_child(process.pid)
             return process
         except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
             raise UsageError(f"cannot run {command[0]!r}: {error.strerror} ({error.filename})") from None
@@ -350,40 +352,43 @@ class Workers:
     def _ended(self, number: int) -> None:
         worker = self._workers[number]
         worker.died_in = self._announcements.generation or 0
-        told = worker.dying
-        self._on_exit(worker, replace(told, gone=True) if told else self._end_of(worker, worker.status))
+        early_report = worker.dying
+        self._on_exit(
+            worker,
+            replace(early_report, gone=True) if early_report else self._exit_event(worker, worker.status),
+        )
 
-    def dying(self, number: int, pid: int, deadly: int) -> None:
+    def dying(self, number: int, pid: int, fatal_signal: int) -> None:
         """Report an exit early, once a fatal signal has stopped the worker's process from executing."""
         worker = self._workers.get(number)
         if worker is not None and worker.alive and worker.dying is None and worker.process.pid == pid:
             worker.process.kill()  # kill the whole group, since DataLoader workers hold its sockets open
-            worker.dying = replace(self._end_of(worker, -deadly), gone=False)
+            worker.dying = replace(self._exit_event(worker, -fatal_signal), gone=False)
             self._on_exit(worker, worker.dying)
 
-    def _end_of(self, worker: Worker, status: int | None) -> WorkerExited:
+    def _exit_event(self, worker: Worker, status: int | None) -> WorkerExited:
         return WorkerExited(
             worker=worker.number,
             status=status,
-            step=step_of(worker.page) or 0,
-            phase=phase_name(worker.page),
+            step=step_of(worker.segment) or 0,
+            phase=phase_name(worker.segment),
             published=self.published(),
             first_evidence_s=worker.suspected_since_s or time.monotonic(),
             oom_killed=status in (-9, None) and self._oom.grew(),
         )
 
     def _superseded(self, dead: Worker) -> bool:
-        if self.published() >= dead.page.step + _SUPERSEDED_STEPS:
+        if self.published() >= dead.segment.step + _SUPERSEDED_STEPS:
             return True  # every rank holds a later step
-        for rank in self._announcements.ranks_played(dead.number):
-            players = self._announcements.players(rank)
-            later = [self.page_of(number) for number in players[: players.index(dead.number)]]
-            wanted = dead.page.step + _SUPERSEDED_STEPS
-            if not any(page is not None and page.step >= wanted for page in later):
+        for rank in self._announcements.ranks_run(dead.number):
+            history = self._announcements.rank_history(rank)
+            later = [self.segment_of(number) for number in history[: history.index(dead.number)]]
+            wanted = dead.segment.step + _SUPERSEDED_STEPS
+            if not any(segment is not None and segment.step >= wanted for segment in later):
                 return False
         return True
 
 
-def _files(page_dir: Path, number: int) -> tuple[Path, Path]:
+def _files(segment_dir: Path, number: int) -> tuple[Path, Path]:
     """Return the paths of a worker's segment and stack dump file."""
-    return page_dir / f"worker-{number}.page", page_dir / f"worker-{number}.stacks"
+    return segment_dir / f"worker-{number}.page", segment_dir / f"worker-{number}.stacks"

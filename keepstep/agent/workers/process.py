@@ -123,7 +123,7 @@ class Process:
         return process
 
     @classmethod
-    def past(cls, pid: int, started: int, status: int | None) -> Process:
+    def exited(cls, pid: int, started: int, status: int | None) -> Process:
         """Represent a process that exited while no agent was running. The caller must clean up its group."""
         process = cls(pid, started, lambda: None)
         process.status = status
@@ -169,13 +169,13 @@ class Process:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
-    async def end(self, grace_s: float = 0.0, *, told: bool = False) -> bool:
+    async def end(self, grace_s: float = 0.0, *, signalled: bool = False) -> bool:
         """Send SIGTERM (unless `signalled`), wait `grace_s` seconds, then kill the group.
 
         Returns False if the process survives SIGKILL for KILL_DEADLINE_S.
         """
         deadline_s = time.monotonic() + grace_s
-        if grace_s > 0 and not told and not self.signalled:
+        if grace_s > 0 and not signalled and not self.signalled:
             self.send(signal.SIGTERM)
         # A stopped process cannot handle SIGTERM, so do not wait for it.
         while (left_s := deadline_s - time.monotonic()) > 0 and not self._stopped():
@@ -201,19 +201,19 @@ class Process:
 
     def _watch(self, pidfd: int) -> None:
         self._pidfd = pidfd
-        asyncio.get_running_loop().add_reader(pidfd, self._over)
+        asyncio.get_running_loop().add_reader(pidfd, self._handle_exit)
 
     def _stopped(self) -> bool:
         found = procfs.stat(self.pid)
         return found is not None and found.state in "Tt"
 
-    def _over(self) -> None:
+    def _handle_exit(self) -> None:
         if self._pidfd < 0:
             return
         if time.monotonic() < self._group_deadline_s and group_members(self.pid):
             loop = asyncio.get_running_loop()
             loop.remove_reader(self._pidfd)
-            loop.call_later(STOPPED_CHECK_S, self._over)
+            loop.call_later(STOPPED_CHECK_S, self._handle_exit)
             return
         # Kill the group first. DataLoader workers hold the dead process's sockets open, hiding its exit from
         # peers.

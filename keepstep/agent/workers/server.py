@@ -50,7 +50,7 @@ class Link:
 class Service(Protocol):
     """Admits worker connections and handles their messages."""
 
-    def refusal(self, hello: Hello, pid: int) -> str | None:
+    def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
 
     def connected(self, link: Link) -> None: ...
@@ -58,7 +58,7 @@ class Service(Protocol):
     def received(self, link: Link, message: Any) -> None:
         """Handle a message. Raises WireError if a worker may not send it."""
 
-    def lied(self, worker: int, reason: str) -> None:
+    def protocol_violated(self, worker: int, reason: str) -> None:
         """Handle a worker that sent an invalid message."""
 
     def disconnected(self, link: Link) -> None: ...
@@ -70,10 +70,10 @@ class Service(Protocol):
 class WorkerSocket:
     """Listens at `path` until `close`. The directory must be private to its owner."""
 
-    def __init__(self, path: Path, token: str, desk: Service, store: GenerationStore) -> None:
+    def __init__(self, path: Path, token: str, service: Service, store: GenerationStore) -> None:
         self.path = path
         self._token = token.encode()
-        self._desk = desk
+        self._service = service
         self._store = store
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
@@ -98,11 +98,13 @@ class WorkerSocket:
             return
         self._writers.add(writer)
         try:
-            hello, pid = await self._greet(reader, writer)
+            hello, pid = await self._authenticate(reader, writer)
             if hello is not None:
-                serve = {"control": self._control, "store": self._serve_store, "pulse": self._feel}[
-                    hello.role
-                ]
+                serve = {
+                    "control": self._serve_control,
+                    "store": self._serve_store,
+                    "pulse": self._serve_liveness,
+                }[hello.role]
                 await serve(hello, pid, reader, writer)
         except WireError as error:
             log.warning("closed a worker's connection: %s", error)
@@ -112,7 +114,7 @@ class WorkerSocket:
             self._writers.discard(writer)
             writer.close()
 
-    async def _greet(
+    async def _authenticate(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Hello | None, int]:
         """Return the peer's Hello, or None if it is rejected, and its PID as reported by the kernel."""
@@ -121,7 +123,7 @@ class WorkerSocket:
         if not isinstance(hello, Hello):
             raise WireError("the first message was not a Hello")
         pid, uid = _peer(writer)
-        reason = self._refusal(hello, pid, uid)
+        reason = self._rejection_reason(hello, pid, uid)
         if reason is None:
             return hello, pid
         log.warning("rejected a connection as worker %s from process %s: %s", hello.worker, pid, reason)
@@ -129,29 +131,29 @@ class WorkerSocket:
         await writer.drain()
         return None, pid
 
-    def _refusal(self, hello: Hello, pid: int, uid: int) -> str | None:
+    def _rejection_reason(self, hello: Hello, pid: int, uid: int) -> str | None:
         if not hmac.compare_digest(hello.token.encode(), self._token):
             return "the token does not match this job's"
         if hello.version != PROTOCOL_VERSION:
             return f"the worker uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
         if uid != os.getuid():
             return f"the peer runs as user {uid}, not {os.getuid()}"
-        return self._desk.refusal(hello, pid)
+        return self._service.rejection_reason(hello, pid)
 
-    async def _control(
+    async def _serve_control(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         link = Link(writer, hello.worker, pid)
-        self._desk.connected(link)
+        self._service.connected(link)
         try:
             while (data := await read_frame(reader)) is not None:
                 try:
-                    self._desk.received(link, decode(data))
+                    self._service.received(link, decode(data))
                 except WireError as error:  # excludes a truncated frame, which indicates a crash
-                    self._desk.lied(hello.worker, str(error))
+                    self._service.protocol_violated(hello.worker, str(error))
                     raise
         finally:
-            self._desk.disconnected(link)
+            self._service.disconnected(link)
 
     async def _serve_store(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -163,12 +165,12 @@ class WorkerSocket:
         finally:
             session.closed()
 
-    async def _feel(
+    async def _serve_liveness(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         await reader.read(1)
         if (number := await deadly_signal(pid)) is not None:
-            self._desk.dying(hello.worker, pid, number)
+            self._service.dying(hello.worker, pid, number)
 
 
 def _peer(writer: asyncio.StreamWriter) -> tuple[int, int]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.agent.peers.service import Peers
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Workers
+from keepstep.agent.workers.pool import WorkerPool
 from keepstep.agent.workers.server import Link
 from keepstep.core.events import (
     REPLICA_EVENTS,
@@ -59,21 +59,21 @@ _FORWARDED = (
 
 
 # Messages about a rank's state, which only the rank's worker may send.
-_OF_THE_OWN_RANK = (FingerprintTaken, ReplayLogStored, StateDescribed)
+_RANK_STATE_MESSAGES = (FingerprintTaken, ReplayLogStored, StateDescribed)
 
 
-class Desk:
+class WorkerService:
     """Serves the workers' connections. `spec` is set before the first worker is started."""
 
     def __init__(
         self,
         advertise: str,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         peers: Peers,
         *,
         send: Callable[[Event], None],
-        greeted: Callable[[int], None],
+        on_hello: Callable[[int], None],
     ) -> None:
         self.spec: JobSpec | None = None
         self._advertise = advertise
@@ -81,9 +81,9 @@ class Desk:
         self._announcements = announcements
         self._peers = peers
         self._send = send
-        self._greeted = greeted
+        self._on_hello = on_hello
 
-    def refusal(self, hello: Hello, pid: int) -> str | None:
+    def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
         worker = self._workers.get(hello.worker)
         if worker is None or not worker.alive:
@@ -103,7 +103,7 @@ class Desk:
         if worker.link is not None:
             worker.link.close()  # the same process reconnected, so its old connection is dead
         worker.link, worker.python_pid = link, link.pid
-        self._greeted(link.worker)
+        self._on_hello(link.worker)
         link.send(
             Welcome(
                 job=spec.job,
@@ -121,12 +121,12 @@ class Desk:
         )
         if worker.prepare is not None and worker.before_init:
             link.send(worker.prepare)
-        for message in self._announcements.greetings(link.worker):
+        for message in self._announcements.missed_messages(link.worker):
             link.send(message)
 
     def received(self, link: Link, message: Any) -> None:
         """Reply to a worker's message or forward it. Raises WireError if a worker may not send it."""
-        self._doubt(link.worker, message)
+        self._validate(link.worker, message)
         if isinstance(message, WorkerIdle) and (worker := self._workers.get(link.worker)) is not None:
             worker.before_init = message.readiness == BEFORE_INIT
         match message:
@@ -137,10 +137,10 @@ class Desk:
             case Fetch():
                 self._peers.fetch(link.worker, message, link.send)
             case ReplayLogStored():
-                if self._announcements.speaks_for(
+                if self._announcements.may_report_for(
                     link.worker, message.rank
                 ):  # else it is a late message from a fenced worker
-                    self._peers.journals.keep(message.rank, message.data, whole=message.whole)
+                    self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
             case ScriptFailed() | ScriptEnded() | UsageRejected():
                 self._send(message)
                 link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason
@@ -149,24 +149,26 @@ class Desk:
             case _:
                 raise WireError(f"{type(message).__name__} is not a valid message from a worker")
 
-    def _doubt(self, worker: int, message: Any) -> None:
+    def _validate(self, worker: int, message: Any) -> None:
         """Raise WireError if the message is implausible or this worker may not send it."""
         if getattr(message, "worker", worker) != worker:
             raise WireError(f"worker {worker} sent a message as worker {message.worker}")
         world_size = self.spec.world_size if self.spec is not None else 0
-        known = self._announcements
+        membership = self._announcements
         # A worker learns generations only from its agent, so it cannot know a newer one (-1: none yet).
-        newest = (-1 if known.generation is None else known.generation) if known.certain else None
+        newest = (
+            (-1 if membership.generation is None else membership.generation) if membership.certain else None
+        )
         reason = doubt(message, world_size=world_size, newest=newest)
         if reason is not None:
             raise WireError(f"{type(message).__name__} of worker {worker}: {reason}")
-        if isinstance(message, _OF_THE_OWN_RANK) and not known.speaks_for(worker, message.rank):
-            own = known.rank_of(worker)
-            if own is not None or known.fenced(worker) is None:
-                played = "no rank" if own is None else f"rank {own}"
-                raise WireError(f"worker {worker} runs {played} but sent a message for rank {message.rank}")
+        if isinstance(message, _RANK_STATE_MESSAGES) and not membership.may_report_for(worker, message.rank):
+            own = membership.rank_of(worker)
+            if own is not None or membership.fenced(worker) is None:
+                actual = "no rank" if own is None else f"rank {own}"
+                raise WireError(f"worker {worker} runs {actual} but sent a message for rank {message.rank}")
 
-    def lied(self, worker: int, reason: str) -> None:
+    def protocol_violated(self, worker: int, reason: str) -> None:
         """Report a worker that violated the protocol, so that the controller fences it."""
         self._send(WorkerSuspected(worker=worker, reason=f"it breaks the protocol: {reason}"))
 

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RememberedWorker:
+class SavedWorker:
     """A worker's entry in the state file. `alive` is its last known state."""
 
     number: int
@@ -47,24 +47,24 @@ class RememberedWorker:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Remembered:
+class SavedState:
     """The state saved by this node's previous agent. `lock` is the directory lock, now held by this process."""
 
-    page_dir: Path
+    segment_dir: Path
     socket: Path
     lock: int
     spec: JobSpec
-    workers: tuple[RememberedWorker, ...]
+    workers: tuple[SavedWorker, ...]
     announcements: dict[str, Any]
     peer: str
 
 
-class Memory:
+class StateFile:
     """Writes the state file. `describe()` returns the workers, the membership and the peer address."""
 
     def __init__(
         self,
-        page_dir: Path,
+        segment_dir: Path,
         *,
         node: str,
         run_dir: Path,
@@ -73,7 +73,7 @@ class Memory:
         socket: Path,
         describe: Callable[[], dict[str, Any]],
     ) -> None:
-        self._file = page_dir / STATE_FILE
+        self._file = segment_dir / STATE_FILE
         self._fixed = {
             "format": FORMAT_VERSION,
             "protocol": PROTOCOL_VERSION,
@@ -83,32 +83,32 @@ class Memory:
         }
         self._describe = describe
         self._due = False
-        self._concluded = False
+        self._stopped = False
         self._failing = False
 
-    def soon(self) -> None:
+    def write_soon(self) -> None:
         """Schedule a write for the next event loop iteration, so that it does not delay the current message."""
         if not self._due:
             self._due = True
-            asyncio.get_running_loop().call_soon(self.now)
+            asyncio.get_running_loop().call_soon(self.write_now)
 
-    def conclude(self) -> None:
+    def stop_saving(self) -> None:
         """Flush a scheduled write and ignore all later ones."""
         if self._due:
-            self.now()
-        self._concluded = True
+            self.write_now()
+        self._stopped = True
 
-    def now(self) -> None:
+    def write_now(self) -> None:
         """Write the file. A failure, such as full shared memory, prevents only adoption and is logged once."""
-        if self._concluded:
+        if self._stopped:
             return
         self._due = False
-        draft = self._file.with_suffix(".new")
+        temporary = self._file.with_suffix(".new")
         text = json.dumps({**self._fixed, **self._describe()})
         try:
-            with open(draft, "w", opener=_private) as file:
+            with open(temporary, "w", opener=_private) as file:
                 file.write(text)
-            draft.rename(self._file)
+            temporary.rename(self._file)
         except OSError as error:
             if not self._failing:
                 log.error(
@@ -120,9 +120,9 @@ class Memory:
             self._failing = False
 
 
-def lock(page_dir: Path) -> int | None:
+def lock(segment_dir: Path) -> int | None:
     """Lock the directory and return the descriptor, or None if another agent holds it. Raises OSError."""
-    descriptor = os.open(page_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(segment_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -131,7 +131,7 @@ def lock(page_dir: Path) -> int | None:
     return descriptor
 
 
-def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
+def load_state(node: str, run_dir: Path, token: str) -> SavedState | None:
     """Load the state of the previous agent for this node and run, if any.
 
     Raises UsageError if that agent is still running, or if its workers are running with another protocol
@@ -151,14 +151,14 @@ def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
         if descriptor is None:
             owner = (file.parent / cleanup.OWNER).read_text().split()[0]
             raise UsageError(f"the agent of {node} for this run is already running (process {owner})")
-        if (spoken := raw.get("protocol")) != PROTOCOL_VERSION and cleanup.users_of(file.parent):
+        if (protocol := raw.get("protocol")) != PROTOCOL_VERSION and cleanup.users_of(file.parent):
             os.close(descriptor)
             raise UsageError(
-                f"the workers of this run on {node} use protocol {spoken}, but this agent uses "
+                f"the workers of this run on {node} use protocol {protocol}, but this agent uses "
                 f"{PROTOCOL_VERSION}: they are left running, start an agent of their version"
             )
         try:
-            found = _remembered(file, descriptor)
+            found = _parse(file, descriptor)
         except (ValueError, KeyError, TypeError, AttributeError, WireError) as error:
             log.error("cannot read %s, so this node's workers are not adopted: %s", file, error)
             os.close(descriptor)
@@ -176,14 +176,14 @@ def _identity(node: str, run_dir: Path, token: str) -> dict[str, str]:
 
 def _read(file: Path) -> dict[str, Any] | None:
     with contextlib.suppress(OSError, ValueError):
-        if cleanup.is_mine(file.parent):
+        if cleanup.is_owned_by_user(file.parent):
             raw = json.loads(file.read_text())
             if isinstance(raw, dict) and raw.get("format") == FORMAT_VERSION:
                 return raw
     return None
 
 
-def _remembered(file: Path, descriptor: int) -> Remembered | None:
+def _parse(file: Path, descriptor: int) -> SavedState | None:
     """Parse the file again under the lock, since the previous agent may have just written to it."""
     raw = _read(file)
     if raw is None:
@@ -192,12 +192,12 @@ def _remembered(file: Path, descriptor: int) -> Remembered | None:
     if not isinstance(spec, JobSpec):
         raise ValueError("the state file has no job spec")
     Announcements().load(raw["announcements"])  # raises if malformed
-    return Remembered(
-        page_dir=file.parent,
+    return SavedState(
+        segment_dir=file.parent,
         socket=Path(raw["socket"]),
         lock=descriptor,
         spec=spec,
-        workers=tuple(RememberedWorker(**worker) for worker in raw["workers"]),
+        workers=tuple(SavedWorker(**worker) for worker in raw["workers"]),
         announcements=dict(raw["announcements"]),
         peer=str(raw["peer"]),
     )

@@ -39,12 +39,14 @@ class Node:
         self.heartbeats_s: list[float] = []
         self.hellos: list[AgentHello] = []
         self.lines: list[ConsoleLine] = []
-        self.page_dir = Path("/dev/shm") / f"keepstep-{self.job}" / "node-a"
+        self.segment_dir = Path("/dev/shm") / f"keepstep-{self.job}" / "node-a"
         self.agent: Agent
         self.running: asyncio.Task[None]
         self.url = ""
-        self.refusal: tuple[int, str] | None = None  # if set, the close code and reason for every new agent
-        self.refused = 0
+        self.rejection_reason: tuple[int, str] | None = (
+            None  # if set, the close code and reason for every new agent
+        )
+        self.rejected = 0
         self._server: Any = None
         self._connections: dict[str, ServerConnection] = {}
         self._changed = asyncio.Condition()
@@ -77,7 +79,7 @@ class Node:
         )
         self.url = f"ws://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/agent"
 
-    async def vanish(self) -> int:
+    async def stop_controller(self) -> int:
         """Stop the fake controller and return its port."""
         port: int = self._server.sockets[0].getsockname()[1]
         self._connected.clear()
@@ -89,9 +91,9 @@ class Node:
     async def _serve(self, socket: ServerConnection) -> None:
         hello = decode(await socket.recv())
         assert isinstance(hello, AgentHello)
-        if self.refusal is not None:
-            self.refused += 1
-            await socket.close(*self.refusal)
+        if self.rejection_reason is not None:
+            self.rejected += 1
+            await socket.close(*self.rejection_reason)
             return
         if hello.token != self.token:
             await socket.close(4401, "the token does not match this job's")
@@ -134,10 +136,10 @@ class Node:
 
     # ---- shortcuts ----
 
-    async def start(self, *workers: int, parked: bool = True) -> None:
+    async def start(self, *workers: int, idle: bool = True) -> None:
         for worker in workers:
             await self.send(StartWorker(worker=worker, node="node-a", slot=worker, reason="test"))
-        if parked:
+        if idle:
             for worker in workers:
                 await self.event(WorkerIdle, worker=worker)
 
@@ -173,24 +175,24 @@ def node(tmp_path: Path) -> Any:
 
     @asynccontextmanager
     async def start(code: str, *, config: dict[str, Any] | None = None, **spec: Any) -> AsyncIterator[Node]:
-        made = Node(tmp_path / "run", code, **spec)
-        await made.listen()
+        created = Node(tmp_path / "run", code, **spec)
+        await created.listen()
         settings: dict[str, Any] = {
-            "controller_url": made.url,
-            "token": made.token,
+            "controller_url": created.url,
+            "token": created.token,
             "node": "node-a",
             "slots": 4,
-            "run_dir": made.run_dir,
-            "console": made.lines.append,
+            "run_dir": created.run_dir,
+            "console": created.lines.append,
             "stop_grace_s": 2.0,
         }
-        made.agent = Agent(AgentConfig(**(settings | (config or {}))))
-        made.running = asyncio.create_task(made.agent.run())
+        created.agent = Agent(AgentConfig(**(settings | (config or {}))))
+        created.running = asyncio.create_task(created.agent.run())
         try:
-            yield made
+            yield created
         finally:
-            made.running.cancel()
-            await asyncio.gather(made.running, return_exceptions=True)
-            made._server.close()
+            created.running.cancel()
+            await asyncio.gather(created.running, return_exceptions=True)
+            created._server.close()
 
     return start

@@ -21,20 +21,20 @@ print(os.environ["LOCAL_RANK"], os.environ["CUDA_VISIBLE_DEVICES"])
 """
 OPEN_DRIVER = """
 import pathlib
-from keepstep.trainer import local_rank
+from keepstep.trainer.runtime import local_rank
 local_rank.DEV = pathlib.Path({folder!r})
 driver = open(local_rank.DEV / "nvidiactl", "w")
 """
 
 
 def run_on_slot_2(node: Any, code: str, **options: Any) -> tuple[str, str]:
-    async def story() -> tuple[str, str]:
+    async def scenario() -> tuple[str, str]:
         async with node(code, **options) as n:
-            await n.start(2, parked=False)
+            await n.start(2, idle=False)
             assert (await n.event(WorkerExited, worker=2)).status == 0, n.logs()
             return n.log(2).strip(), (n.run_dir / "logs" / "worker-2.stderr").read_text()
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
 def test_local_rank_always_selects_the_slots_device(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:

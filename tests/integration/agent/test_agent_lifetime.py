@@ -20,7 +20,7 @@ from keepstep.errors import ProtectionError, UsageError
 
 pytestmark = pytest.mark.integration
 
-PARK = "import worker_side; c = worker_side.park()\nwhile c.receive(): pass"
+IDLE_WORKER = "import worker_side; c = worker_side.connect_idle()\nwhile c.receive(): pass"
 
 
 def gone(pid: int) -> bool:
@@ -32,16 +32,16 @@ def gone(pid: int) -> bool:
 
 
 def test_embedded_agent_stops_its_workers_when_the_controller_is_lost(node: Any) -> None:
-    async def story() -> None:
-        async with node(PARK, config={"embedded": True, "controller_timeout_s": 0.5}) as n:
+    async def scenario() -> None:
+        async with node(IDLE_WORKER, config={"embedded": True, "controller_timeout_s": 0.5}) as n:
             await n.start(0, 1)
             pids = [n.pid(0), n.pid(1)]
-            await n.vanish()
+            await n.stop_controller()
             with pytest.raises(ProtectionError, match=r"the controller was unreachable for 0.5 s"):
                 await asyncio.wait_for(n.running, 20)
-            assert all(gone(pid) for pid in pids) and not n.page_dir.exists()
+            assert all(gone(pid) for pid in pids) and not n.segment_dir.exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_events_are_queued_until_the_controller_returns(node: Any) -> None:
@@ -49,15 +49,15 @@ def test_events_are_queued_until_the_controller_returns(node: Any) -> None:
 import worker_side
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import FailureReported
-c = worker_side.park()
+c = worker_side.connect_idle()
 while c.receive():
     c.send(FailureReported(worker=worker_side.WORKER, generation=0, reason="nobody answers"))"""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1, 2)
             pids = {w: n.pid(w) for w in (0, 1, 2)}
-            port = await n.vanish()
+            port = await n.stop_controller()
             os.kill(pids[0], signal.SIGKILL)
             await n.until(lambda: n.agent._workers.get(0).alive is False, "not seen")
             assert not any(isinstance(event, WorkerExited) for event in n.events)
@@ -71,25 +71,25 @@ while c.receive():
             await n.event(FailureReported, worker=1)
             assert not gone(pids[1]), "workers must survive a controller outage"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_wrong_token_raises_a_clear_error(node: Any) -> None:
-    async def story() -> None:
-        async with node(PARK, config={"token": "another"}) as n:
+    async def scenario() -> None:
+        async with node(IDLE_WORKER, config={"token": "another"}) as n:
             with pytest.raises(ProtectionError, match=r"rejected this agent: the token does not match"):
                 await asyncio.wait_for(n.running, 20)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_invalid_tee_value_is_rejected(node: Any) -> None:
-    async def story() -> None:
-        async with node(PARK, tee="7") as n:
+    async def scenario() -> None:
+        async with node(IDLE_WORKER, tee="7") as n:
             with pytest.raises(UsageError, match=r"--tee '7' must be 0, 1, 2, 3, or a list"):
                 await asyncio.wait_for(n.running, 20)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 LAUNCHER = """
@@ -118,10 +118,10 @@ FAMILY = f"""
 import os, subprocess, worker_side
 print(os.getpid(), subprocess.Popen(["sleep", "300"]).pid,
       subprocess.Popen(["sleep", "300"], start_new_session=True).pid)
-{PARK}"""
+{IDLE_WORKER}"""
 
 # A worker that outlives its agent, as the trainer does until its orphan timeout.
-PATIENT_FAMILY = FAMILY.replace(
+ORPHANED_FAMILY = FAMILY.replace(
     "while c.receive(): pass",
     "import time\ntry:\n    while c.receive(): pass\nexcept OSError: pass\ntime.sleep(300)",
 )
@@ -132,44 +132,44 @@ def socket_dirs_of(pid: int) -> list[Path]:
 
 
 def test_killing_an_embedded_agent_removes_its_workers_and_files(node: Any, tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(FAMILY) as n:
             process, pids = await launched(n, tmp_path, "embedded")
             (socket_dir,) = socket_dirs_of(process.pid)
-            page_dir = n.page_dir.parent / "node-b"
-            assert page_dir.exists() and not any(gone(pid) for pid in pids)
+            segment_dir = n.segment_dir.parent / "node-b"
+            assert segment_dir.exists() and not any(gone(pid) for pid in pids)
             process.kill()
             process.wait()
             await n.until(lambda: all(gone(pid) for pid in pids), "orphans", 5)
-            await n.until(lambda: not page_dir.exists() and not socket_dir.exists(), "files left", 5)
+            await n.until(lambda: not segment_dir.exists() and not socket_dir.exists(), "files left", 5)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_killed_standalone_agents_files_are_kept_while_its_workers_run(node: Any, tmp_path: Path) -> None:
-    async def story() -> None:
-        async with node(PATIENT_FAMILY) as n:
+    async def scenario() -> None:
+        async with node(ORPHANED_FAMILY) as n:
             process, pids = await launched(n, tmp_path, "alone")
-            page_dir = n.page_dir.parent / "node-b"
+            segment_dir = n.segment_dir.parent / "node-b"
             process.kill()
             process.wait()
             cleanup.remove_stale()
-            assert page_dir.exists() and not gone(pids[0]), "the worker must stay available for adoption"
+            assert segment_dir.exists() and not gone(pids[0]), "the worker must stay available for adoption"
             (socket_dir,) = socket_dirs_of(process.pid)  # kept, since the workers know only this path
             for pid in pids:
                 os.kill(pid, signal.SIGKILL)
             await n.until(lambda: all(gone(pid) for pid in pids), "workers")
             cleanup.remove_stale()
-            assert not page_dir.exists() and not socket_dir.exists()
+            assert not segment_dir.exists() and not socket_dir.exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_directories_of_a_running_agent_are_not_stale(node: Any) -> None:
-    async def story() -> None:
-        async with node(PARK) as n:
+    async def scenario() -> None:
+        async with node(IDLE_WORKER) as n:
             await n.start(0)
-            assert not {n.page_dir, n.agent._folders.sockets} & set(cleanup.remove_stale())
-            assert n.page_dir.exists()
+            assert not {n.segment_dir, n.agent._dirs.sockets} & set(cleanup.remove_stale())
+            assert n.segment_dir.exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

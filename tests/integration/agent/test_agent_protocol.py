@@ -22,30 +22,30 @@ pytestmark = pytest.mark.integration
 # Prints the type and generation of every message that it receives.
 LISTEN = """
 import worker_side
-c = worker_side.park()
+c = worker_side.connect_idle()
 while (m := c.receive()):
     print(type(m).__name__, getattr(getattr(m, "generation", None), "number", ""))
 """
 
 
-async def heard(n: Any, worker: int, *expected: str) -> None:
+async def expect_messages(n: Any, worker: int, *expected: str) -> None:
     await n.until(lambda: n.log(worker).split("\n")[:-1] == [*expected], f"worker {worker}: {expected}")
 
 
 def test_workers_receive_announcements_and_removed_members_are_fenced(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(LISTEN) as n:
             await n.start(0, 1, 2)
             await n.send(StandBy(worker=2, rehearse_rank=1))
             await n.announce(0, 0, 1, fresh=True)
             await n.announce(1, 0, 2)
-            await heard(n, 0, "Announce 0", "Announce 1")
-            await heard(n, 1, "Announce 0", "Fenced ")
-            await heard(n, 2, "StandBy ", "Announce 0", "Announce 1")
+            await expect_messages(n, 0, "Announce 0", "Announce 1")
+            await expect_messages(n, 1, "Announce 0", "Fenced ")
+            await expect_messages(n, 2, "StandBy ", "Announce 0", "Announce 1")
             await n.send(Release(workers=(0, 2)))
-            await heard(n, 0, "Announce 0", "Announce 1", "Release ")
+            await expect_messages(n, 0, "Announce 0", "Announce 1", "Release ")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_exit_reason_is_reported_before_the_exit(node: Any) -> None:
@@ -54,47 +54,47 @@ def test_exit_reason_is_reported_before_the_exit(node: Any) -> None:
 import os, worker_side
 from keepstep.core.events import ScriptFailed
 from keepstep.wire.messages import ExitReasonReceived
-c = worker_side.park()
+c = worker_side.connect_idle()
 c.send(ScriptFailed(worker=worker_side.WORKER, summary="CUDA error", traceback=""))
 c.expect(ExitReasonReceived)
 os._exit(79)
 """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(*range(6))
             for worker in range(6):
                 await n.event(WorkerExited, worker=worker)
             for worker in range(6):
-                told = [type(event) for event in n.events if getattr(event, "worker", None) == worker]
-                assert told == [WorkerIdle, ScriptFailed, WorkerExited]
+                reported = [type(event) for event in n.events if getattr(event, "worker", None) == worker]
+                assert reported == [WorkerIdle, ScriptFailed, WorkerExited]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_repeated_announcement_is_forwarded_but_an_older_one_is_not(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
             await n.announce(3, 0)
             await n.announce(2, 0)
             await n.announce(3, 0)
-            await heard(n, 0, "Announce 3", "Announce 3")
+            await expect_messages(n, 0, "Announce 3", "Announce 3")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_late_worker_receives_the_announcement_on_connect(node: Any) -> None:
     code = f"import time; time.sleep(0.5){LISTEN}"
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
-            await n.start(0, 1, parked=False)
+            await n.start(0, 1, idle=False)
             await n.announce(0, 0, 1)
             await n.event(WorkerIdle, worker=1)
-            await heard(n, 1, "Announce 0")
+            await expect_messages(n, 1, "Announce 0")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_fenced_worker_that_connects_late_is_rejected(node: Any) -> None:
@@ -109,21 +109,21 @@ if worker_side.WORKER == 1:
         + LISTEN
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
-            await n.start(0, 1, 2, parked=False)
+            await n.start(0, 1, 2, idle=False)
             await n.announce(0, 0, 1)
             await n.announce(1, 0, 2)
             await n.event(WorkerIdle, worker=1)
-            await heard(n, 1, "Fenced None", "Fenced ")
+            await expect_messages(n, 1, "Fenced None", "Fenced ")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_store_follows_torch_semantics(node: Any) -> None:
     code = """
 import threading, time, worker_side
-c = worker_side.park()
+c = worker_side.connect_idle()
 c.receive()
 s = worker_side.Connection("store")
 if worker_side.WORKER == 0:
@@ -142,7 +142,7 @@ else:
 while c.receive(): pass
 """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1)
@@ -160,21 +160,21 @@ while c.receive(): pass
                 "old this generation is over",
             ]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_killed_ranks_record_is_found_by_lineage_in_shared_memory(node: Any) -> None:
     code = """
 import worker_side
 from keepstep.wire.messages import Fetch, Fetched, ReplayLogStored
-c = worker_side.park()
+c = worker_side.connect_idle()
 c.receive()
 if worker_side.WORKER == 0:
-    p = worker_side.page()
+    p = worker_side.segment()
     p.write_record("gate", 4, "a" * 32, b"gate of 4")
     p.write_record("start", 4, "a" * 32, b"start of 4")
     p.write_record("gate", 5, "b" * 32, b"gate of 5")
-    c.send(ReplayLogStored(worker=0, rank=0, data=b"heard"))
+    c.send(ReplayLogStored(worker=0, rank=0, data=b"log"))
     print("ready")
 while (m := c.receive()) and worker_side.WORKER == 0: pass
 for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("record", 0, "c" * 32),
@@ -184,7 +184,7 @@ for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("
     print(found.request, found.data, "|", found.detail)
 """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1, 2)
             await n.announce(0, 0, 1)
@@ -198,11 +198,11 @@ for what, rank, lineage in [("record", 0, "a" * 32), ("record", 0, "b" * 32), ("
                 "7 b'gate of 5' | gate of step 5, saved by worker 0",
                 f"7 None | no state record of rank 0 matches lineage {'c' * 32}: stored steps are [4, 5]",
                 "7 None | no state record of rank 1 matches lineage (initial): none is stored on this node",
-                "7 b'heard' | ",
+                "7 b'log' | ",
                 "7 None | no replay log of rank 1 is stored on this node",
             ]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -219,21 +219,21 @@ import worker_side
 c = worker_side.Connection({changed})
 print(c.receive().reason)
 print(c.receive())
-worker_side.park().receive()"""
+worker_side.connect_idle().receive()"""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0)
             assert n.log(0).splitlines() == [reason, "None"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_process_outside_the_workers_group_is_rejected_despite_the_token(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
-            path = n.agent._folders.sockets / "agent.sock"
+            path = n.agent._dirs.sockets / "agent.sock"
             assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700 and len(str(path)) < 60
 
             def speak() -> Any:
@@ -249,7 +249,7 @@ def test_process_outside_the_workers_group_is_rejected_despite_the_token(node: A
             answer = await asyncio.to_thread(speak)
             assert answer == Fenced(reason=f"process {os.getpid()} does not belong to worker 0")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(
@@ -266,35 +266,37 @@ def test_protocol_violation_closes_only_that_connection(node: Any, junk: str) ->
 import worker_side
 from keepstep.core.events import WorkerIdle
 if worker_side.WORKER == 0:
-    c = worker_side.park()
+    c = worker_side.connect_idle()
     {junk}
     print(c.receive())
-worker_side.park().receive()"""
+worker_side.connect_idle().receive()"""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1)
             await n.until(lambda: n.log(0) == "None\n", "the connection is still open")
-            parked = [e.worker for e in n.events if isinstance(e, WorkerIdle)]
-            assert parked.count(1) == 1
+            idle = [e.worker for e in n.events if isinstance(e, WorkerIdle)]
+            assert idle.count(1) == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_segments_are_private_to_the_user(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(LISTEN) as n:
             await n.start(0)
-            page = n.page_dir / "worker-0.page"
-            assert stat.S_IMODE(page.stat().st_mode) == 0o600
-            assert all(stat.S_IMODE(Path(p).stat().st_mode) == 0o700 for p in (n.page_dir, n.page_dir.parent))
+            segment = n.segment_dir / "worker-0.page"
+            assert stat.S_IMODE(segment.stat().st_mode) == 0o600
+            assert all(
+                stat.S_IMODE(Path(p).stat().st_mode) == 0o700 for p in (n.segment_dir, n.segment_dir.parent)
+            )
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 ADVANCE = """
 import worker_side
-c, p = worker_side.park(), worker_side.page()
+c, p = worker_side.connect_idle(), worker_side.segment()
 while (m := c.receive()):
     p.generation = m.generation.number
     p.step, p.published = 10 * p.generation + 9, 10 * p.generation + 8
@@ -303,14 +305,14 @@ while (m := c.receive()):
 
 
 def test_dead_workers_segment_is_kept_until_it_is_superseded(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(ADVANCE) as n:
             await n.start(0, 1, 2)
             await n.announce(0, 0, 1)
             await n.until(lambda: "in 0" in n.log(1), "generation 0")
             os.kill(n.pid(1), signal.SIGKILL)
             await n.event(WorkerExited, worker=1)
-            kept = [n.page_dir / "worker-1.page", n.page_dir / "worker-0.page"]
+            kept = [n.segment_dir / "worker-1.page", n.segment_dir / "worker-0.page"]
             for generation in (1, 2):
                 await n.announce(generation, 0, 2)
                 await n.until(lambda g=generation: f"in {g}" in n.log(2), "generation")
@@ -319,13 +321,13 @@ def test_dead_workers_segment_is_kept_until_it_is_superseded(node: Any) -> None:
             await n.until(lambda: not kept[0].exists(), "the segment was not removed")
             assert kept[1].exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_full_restart_resets_the_published_step(node: Any) -> None:
     code = ADVANCE.replace("10 * p.generation + 8", "58 if p.generation == 5 else 1")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1, 2)
             await n.announce(5, 0, fresh=True)
@@ -337,4 +339,4 @@ def test_full_restart_resets_the_published_step(node: Any) -> None:
             os.kill(n.pid(1), signal.SIGKILL)
             assert (await n.event(WorkerExited, worker=1)).published == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -26,8 +26,8 @@ faulthandler.register(STACKS_SIGNAL, file=open(os.environ["KEEPSTEP_STACKS"], "w
 TRAIN = """
 import time, worker_side
 from keepstep.wire.shared_memory import Phase
-c = worker_side.park()
-p = worker_side.page()
+c = worker_side.connect_idle()
+p = worker_side.segment()
 c.receive()
 p.generation = 3
 p.enter(Phase.STEP)
@@ -42,7 +42,7 @@ def work():
 def test_stopped_worker_is_reported_quickly_with_diagnostics(node: Any) -> None:
     code = STACKS + TRAIN + "p.write_record('start', 9, '', b'record')\nprint('last line')\nwork()"
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0, 1)
             await n.announce(3, 0, 1)
@@ -68,7 +68,7 @@ def test_stopped_worker_is_reported_quickly_with_diagnostics(node: Any) -> None:
             assert "State:\tT (stopped)" in (folder / "proc-status").read_text()
             assert not any(isinstance(e, WorkerSuspected) and e.worker == 1 for e in n.events)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_hung_worker_is_reported_with_all_thread_stacks(node: Any) -> None:
@@ -84,9 +84,9 @@ forgotten_lock()
 """
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
-            await n.start(0, parked=False)
+            await n.start(0, idle=False)
             await n.until(lambda: (n.run_dir / "logs" / "worker-0.stdout").exists() and n.log(0), "up")
             hung = Suspicion(worker=0, reason="no CPU", since_s=time.monotonic(), evidence={"state": "S"})
             n.agent._suspect(n.agent._workers.get(0), hung)
@@ -97,7 +97,7 @@ forgotten_lock()
             folder = n.run_dir / suspected.evidence["folder"]
             assert "forgotten_lock" in (folder / "stacks.txt").read_text()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_gpu_readings_delay_the_kill_but_not_the_report(
@@ -108,7 +108,7 @@ def test_gpu_readings_delay_the_kill_but_not_the_report(
     tool.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(TRAIN + "print('up')\nwork()") as n:
             await n.start(0)
             await n.announce(3, 0)
@@ -122,7 +122,7 @@ def test_gpu_readings_delay_the_kill_but_not_the_report(
             assert (await n.event(WorkerExited, worker=0)).status == -signal.SIGKILL
             assert " T " in devices.read_text(), "the worker must still exist, stopped, during the reading"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_responsive_worker_is_not_signalled_for_stacks(node: Any) -> None:
@@ -133,41 +133,41 @@ from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
 signal.signal(STACKS_SIGNAL, lambda *_: print("signalled", flush=True))
 stacks = open(os.environ["KEEPSTEP_STACKS"], "w")
-c = worker_side.park()
+c = worker_side.connect_idle()
 print("up", flush=True)
 while True:
     if isinstance(c.receive(), DumpStacks):
         print("Thread 1:\\n  File \\"train.py\\", line 3 in step", file=stacks, flush=True)
 """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(0)
             await n.until(lambda: n.log(0), "up")
             facts: dict[str, Any] = {}
-            await n.agent._witness.evidence.of_suspect(n.agent._workers.get(0), facts)
+            await n.agent._diagnostics.worker_dumps.dump_suspect(n.agent._workers.get(0), facts)
             assert facts["stacks_from"] == "faulthandler" and facts["main_thread"] == "train.py:3 in step"
             assert "signalled" not in n.log(0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_worker_without_a_handler_survives_a_stack_request(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("print('up')\nimport time\ntime.sleep(300)") as n:
-            await n.start(0, parked=False)
+            await n.start(0, idle=False)
             await n.until(lambda: (n.run_dir / "logs" / "worker-0.stdout").exists() and n.log(0), "up")
             worker = n.agent._workers.get(0)
             worker.stacks.touch()
             facts: dict[str, Any] = {}
-            await n.agent._witness.evidence.of_suspect(worker, facts)
+            await n.agent._diagnostics.worker_dumps.dump_suspect(worker, facts)
             assert worker.alive and facts["stacks_from"] != "faulthandler"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_progress_reports_are_rate_limited_and_stop_without_progress(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(TRAIN + "for _ in range(50):\n  time.sleep(0.02); p.step += 1\nc.receive()") as n:
             await n.start(0)
             await n.announce(3, 0)
@@ -177,13 +177,13 @@ def test_progress_reports_are_rate_limited_and_stop_without_progress(node: Any) 
             await asyncio.sleep(0.5)
             assert len(n.events) == count
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_dying_worker_is_marked_dead_in_the_snapshot(node: Any) -> None:
     """The next generation, which triggers the snapshot, is announced before the kernel reports the exit."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(TRAIN + "work()") as n:
             await n.start(0, 1)
             await n.announce(3, 0, 1)
@@ -191,17 +191,17 @@ def test_dying_worker_is_marked_dead_in_the_snapshot(node: Any) -> None:
             workers = n.agent._workers
             workers.dying(1, workers.get(1).process.pid, signal.SIGKILL)
             assert workers.get(1).alive, "the exit cannot have been detected yet"
-            assert [stand.alive for stand in n.agent._witness.freeze().stands] == [True, False]
+            assert [entry.alive for entry in n.agent._diagnostics.snapshot().entries] == [True, False]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_crash_diagnostics_include_the_exit_status_and_last_lines(node: Any) -> None:
     code = "import sys; print('epoch 3', flush=True); sys.stderr.write('CUDA error: no luck'); sys.exit(9)"
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
-            await n.start(0, parked=False)
+            await n.start(0, idle=False)
             await n.event(WorkerExited, worker=0)
             folder = n.run_dir / "evidence" / "worker-0-1"
             await n.until((folder / "summary.json").exists, "no diagnostics")
@@ -209,21 +209,21 @@ def test_crash_diagnostics_include_the_exit_status_and_last_lines(node: Any) -> 
             assert (folder / "stderr.tail").read_text() == "CUDA error: no luck"
             assert [line.text for line in n.lines] == ["[worker 0] CUDA error: no luck"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_console_lines_carry_rank_and_generation(node: Any) -> None:
     code = """
 import sys, worker_side
 print("before the rank")
-c = worker_side.park()
+c = worker_side.connect_idle()
 while (m := c.receive()):
     print("in", m.generation.number)
     sys.stderr.write("no newline at the end" if m.generation.number == 1 else "")
     if m.generation.number == 1: break
 """
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code) as n:
             await n.start(4, 5)
             await n.announce(0, 5, 4, fresh=True)
@@ -240,22 +240,22 @@ while (m := c.receive()):
             ]
             assert by_worker[4] == ["[rank 1 | worker 4 | gen 1] no newline at the end"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_diagnostics_write_failure_does_not_stop_the_agent(node: Any, tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("raise SystemExit(3)") as n:
             n.run_dir.mkdir(parents=True, exist_ok=True)
             (n.run_dir / "evidence").write_text("a file where the folder should be")
-            await n.start(0, parked=False)
+            await n.start(0, idle=False)
             await n.event(WorkerExited, worker=0)
             await asyncio.sleep(0.2)
             assert not n.running.done()
-            await n.start(1, parked=False)
+            await n.start(1, idle=False)
             await n.event(WorkerExited, worker=1)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_hung_worker_is_suspected_but_a_computing_one_is_not(node: Any) -> None:
@@ -275,7 +275,7 @@ while True:
 """
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code, world_size=3, hang_timeout_s=3.0) as n:
             await n.start(0, 1, 2)
             await n.announce(3, 0, 1, 2)
@@ -285,7 +285,7 @@ while True:
             await asyncio.sleep(1)
             assert [e.worker for e in n.events if isinstance(e, WorkerSuspected)] == [0]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_rank_is_not_suspected_while_busy_after_the_loop(node: Any) -> None:
@@ -306,11 +306,11 @@ time.sleep(60)
 """
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node(code, config={"vitals": VitalsConfig(hang_timeout_s=1.0)}) as n:
             await n.start(0, 1)
             await n.announce(3, 0, 1)
             suspected = await n.event(WorkerSuspected)
             assert suspected.worker == 0 and "in phase step while others wait" in suspected.reason
 
-    asyncio.run(story())
+    asyncio.run(scenario())

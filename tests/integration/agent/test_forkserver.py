@@ -16,11 +16,11 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.agent.workers.forkserver import Forks, ForkServer
+from keepstep.agent.workers.forkserver import ForkServer, Preloader
 from keepstep.agent.workers.process import Process
 from keepstep.errors import UsageError
 
-LOOK = """
+DESCRIBE = """
 import json, os, random, signal, sys
 print(json.dumps({
     "argv": sys.argv, "orig_argv": sys.orig_argv, "path": sys.path[0], "name": __name__, "file": __file__,
@@ -59,10 +59,10 @@ atexit.register(print, "at exit")
 threading.Thread(target=later).start()
 sys.exit("told at the end" if "text" in sys.argv else int(sys.argv[1]))
 """
-UNLIKE = ("LC_CTYPE", "TEST_NURSERY")  # each interpreter coerces a C locale itself
+IGNORED_VARS = ("LC_CTYPE", "TEST_NURSERY")  # each interpreter coerces a C locale itself
 
 
-def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     @functools.wraps(test)
     def run(**fixtures: Any) -> None:
         asyncio.run(test(**fixtures))
@@ -84,7 +84,7 @@ class Started:
     """Runs `python -u look.py ...`, forked from `server` or started normally."""
 
     def __init__(
-        self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = LOOK
+        self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = DESCRIBE
     ) -> None:
         (folder / "look.py").write_text(text)
         self._log = folder / "log.txt"
@@ -108,10 +108,10 @@ class Started:
     async def seen(self) -> dict[str, object]:
         """Wait for the exit and return the process's self-description and status."""
         await asyncio.wait_for(self.ended.wait(), 60)
-        said = json.loads(self._out.read_text().splitlines()[0])
-        for name in UNLIKE:
-            said["environment"].pop(name, None)
-        return {**said, "stderr": self._err.read_text(), "status": self.process.status}
+        message = json.loads(self._out.read_text().splitlines()[0])
+        for name in IGNORED_VARS:
+            message["environment"].pop(name, None)
+        return {**message, "stderr": self._err.read_text(), "status": self.process.status}
 
     async def left(self) -> dict[str, object]:
         """Wait for the exit and return the process's output and status."""
@@ -122,7 +122,7 @@ class Started:
 
 @pytest.mark.parametrize("way", ["look.py", "-m look"])
 @pytest.mark.parametrize("word", ["quiet", "raise"])
-@in_a_loop
+@async_test
 async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, way=way).seen()
@@ -131,7 +131,7 @@ async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, wor
 
 
 @pytest.mark.parametrize("word", ["0", "5", "-1", "text"])
-@in_a_loop
+@async_test
 async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, text=END).left()
@@ -146,7 +146,7 @@ async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word:
     ]
 
 
-@in_a_loop
+@async_test
 async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
@@ -158,7 +158,7 @@ async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp
         assert started.process.status == -signal.SIGKILL
 
 
-@in_a_loop
+@async_test
 async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
@@ -167,26 +167,26 @@ async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     await asyncio.wait_for(started.ended.wait(), 60)
 
 
-@in_a_loop
+@async_test
 async def test_preload_runs_once_and_defers_worker_starts() -> None:
-    forks, made, loaded = Forks(), [], asyncio.Event()
+    forks, created, loaded = Preloader(), [], asyncio.Event()
 
     def environment() -> dict[str, str]:
-        made.append(1)
+        created.append(1)
         return dict(os.environ)
 
     try:
         for _ in range(3):
             forks.load("json", environment)
-        assert forks.postpone(0, loaded.set) and forks.postpone(1, lambda: made.append(1))
-        assert forks.call_off(1) and not forks.call_off(2)
+        assert forks.defer_start(0, loaded.set) and forks.defer_start(1, lambda: created.append(1))
+        assert forks.cancel_start(1) and not forks.cancel_start(2)
         await asyncio.wait_for(loaded.wait(), 60)
-        assert len(made) == 1
+        assert len(created) == 1
     finally:
         forks.close()
 
 
-@in_a_loop
+@async_test
 async def test_missing_directory_or_module_is_reported(tmp_path: Path) -> None:
     async with serving() as server:
         with pytest.raises(OSError, match="No such file"):

@@ -48,7 +48,7 @@ class Connection:
         return self.expect(StoreReply)
 
 
-def park(readiness: str = "warm") -> Connection:
+def connect_idle(readiness: str = "warm") -> Connection:
     """Connect, wait for Welcome and report as idle."""
     connection = Connection()
     connection.expect(Welcome)
@@ -56,5 +56,5 @@ def park(readiness: str = "warm") -> Connection:
     return connection
 
 
-def page() -> Page:
+def segment() -> Page:
     return Page.open(os.environ["KEEPSTEP_PAGE"])

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers.environment import (
-    Place,
+    WorkerPlacement,
     command_line,
     fill_environment,
     forkserver_environment,
@@ -27,12 +27,12 @@ GOOD: dict[str, Any] = {
     "slots": 2,
     "run_dir": Path("runs"),
 }
-PLACE = Place(
+PLACE = WorkerPlacement(
     worker=7,
     node="n",
     slot=3,
     socket=Path("s"),
-    page=Path("p"),
+    segment=Path("p"),
     stacks=Path("k"),
     run_dir=Path("r"),
 )

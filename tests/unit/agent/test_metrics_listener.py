@@ -24,7 +24,7 @@ async def ask(port: int, request: str, token: str | None = TOKEN) -> str:
     return answer.decode()
 
 
-def with_listener(story: Callable[[int], Awaitable[None]], *, open_to_all: bool = False) -> None:
+def with_listener(scenario: Callable[[int], Awaitable[None]], *, open_to_all: bool = False) -> None:
     async def run() -> None:
         address = MetricsAddress(port=0, open=open_to_all)
         listener = MetricsListener(address, TOKEN, lambda: b"keepstep_x 1\n", "text/plain; version=0.0.4")
@@ -32,7 +32,7 @@ def with_listener(story: Callable[[int], Awaitable[None]], *, open_to_all: bool 
         async with asyncio.timeout(20):
             while not listener.url:
                 await asyncio.sleep(0.01)
-            await story(int(listener.url.rsplit(":", 1)[1].partition("/")[0]))
+            await scenario(int(listener.url.rsplit(":", 1)[1].partition("/")[0]))
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
@@ -40,7 +40,7 @@ def with_listener(story: Callable[[int], Awaitable[None]], *, open_to_all: bool 
 
 
 def test_listener_requires_a_token_and_serves_only_metrics() -> None:
-    async def story(port: int) -> None:
+    async def scenario(port: int) -> None:
         for token in (TOKEN, read_token(TOKEN)):
             answer = await ask(port, "GET /metrics", token)
             assert answer.startswith("HTTP/1.1 200") and answer.endswith("keepstep_x 1\n")
@@ -51,20 +51,20 @@ def test_listener_requires_a_token_and_serves_only_metrics() -> None:
         assert "keepstep_x" not in await ask(port, "HEAD /metrics")
         assert (await ask(port, "GET / /metrics")).startswith("HTTP/1.1 400")
 
-    with_listener(story)
+    with_listener(scenario)
 
 
 def test_open_listener_needs_no_token_on_loopback() -> None:
-    async def story(port: int) -> None:
+    async def scenario(port: int) -> None:
         assert (await ask(port, "GET /metrics", None)).startswith("HTTP/1.1 200")
 
-    with_listener(story, open_to_all=True)
+    with_listener(scenario, open_to_all=True)
 
 
 def test_slow_and_oversized_requests_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_listener, "REQUEST_TIMEOUT_S", 0.5)
 
-    async def story(port: int) -> None:
+    async def scenario(port: int) -> None:
         slow = [await asyncio.open_connection("127.0.0.1", port) for _ in range(8)]
         assert (await ask(port, "GET /metrics")).startswith("HTTP/1.1 200")
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -77,13 +77,13 @@ def test_slow_and_oversized_requests_do_not_block_others(monkeypatch: pytest.Mon
             assert await asyncio.wait_for(reader.read(), 10) == b"", "closed at the deadline"
             writer.close()
 
-    with_listener(story)
+    with_listener(scenario)
 
 
 def test_port_in_use_raises_a_clear_error() -> None:
-    async def story(port: int) -> None:
+    async def scenario(port: int) -> None:
         second = MetricsListener(MetricsAddress(port=port), TOKEN, lambda: b"", "text/plain")
         with pytest.raises(UsageError, match=f"--metrics-port {port} on 127.0.0.1 is in use"):
             await second.run()
 
-    with_listener(story)
+    with_listener(scenario)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.wire.address import format_address, parse_address, plain_host
+from keepstep.wire.address import format_address, parse_address
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,3 @@ def test_invalid_address_raises_a_one_line_error(text: str) -> None:
     with pytest.raises(ValueError, match="not an address") as caught:
         parse_address(text)
     assert "\n" not in str(caught.value)
-
-
-def test_a_host_has_one_form() -> None:
-    assert plain_host("0:0:0:0:0:0:0:1") == "::1"
-    assert plain_host("localhost") == "localhost"

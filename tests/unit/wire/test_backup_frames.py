@@ -57,9 +57,9 @@ def test_corrupt_frame_raises_or_yields_the_original_payload(data: st.DataObject
     frame = bytearray(pack_record(sent, before))
     for at in data.draw(st.lists(st.integers(0, len(frame) - 1), min_size=1, max_size=4)):
         frame[at] ^= data.draw(st.integers(1, 255))
-    bent = bytes(frame[: data.draw(st.integers(0, len(frame)))])
+    corrupt = bytes(frame[: data.draw(st.integers(0, len(frame)))])
     try:
-        arrived = unpack_record(bent, before)
+        arrived = unpack_record(corrupt, before)
     except WireError:
         return
     assert arrived.payload == sent.payload

@@ -70,10 +70,10 @@ def messages_of(cls: type) -> st.SearchStrategy[Any]:
 def test_every_message_round_trips(name: str) -> None:
     @settings(max_examples=25, deadline=None, database=None)
     @given(messages_of(MESSAGE_TYPES[name]))
-    def survives(message: object) -> None:
+    def round_trips(message: object) -> None:
         assert decode(encode(message)) == message
 
-    survives()
+    round_trips()
 
 
 def test_events_actions_and_messages_are_registered() -> None:
@@ -92,11 +92,9 @@ def test_events_actions_and_messages_are_registered() -> None:
 
 def test_nested_values_keep_their_types() -> None:
     vote = Vote(worker=3, rank=1, shard="s", held_shard=None, step=4, lineage=Lineage("ab", 4, (0, 0, 1, 1)))
-    verdict = RecoveryPlan(
-        target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r"
-    )
-    again = decode(encode(verdict))
-    assert again == verdict and again.courses[3] is Course.KEEP and isinstance(again.lineage.tail, tuple)
+    plan = RecoveryPlan(target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r")
+    again = decode(encode(plan))
+    assert again == plan and again.courses[3] is Course.KEEP and isinstance(again.lineage.tail, tuple)
     assert decode(encode(vote)) == vote
 
 
@@ -107,11 +105,11 @@ def test_enum_member_is_encoded_as_its_value() -> None:
     assert raw["courses"] == {"1": "roll"} and raw["type"] == "Verdict"
 
 
-PARKED = {"type": "WorkerParked", "worker": 1, "readiness": "warm", "held_bytes": 0, "pid": 0}
+IDLE = {"type": "WorkerParked", "worker": 1, "readiness": "warm", "held_bytes": 0, "pid": 0}
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         ({"type": "Nonsense"}, "unknown message type 'Nonsense'"),
         ({"type": None}, "unknown message type None"),
@@ -126,10 +124,10 @@ PARKED = {"type": "WorkerParked", "worker": 1, "readiness": "warm", "held_bytes"
         ({"extra": 1}, "has unknown field 'extra'"),
     ],
 )
-def test_invalid_field_raises_a_one_line_error(change: dict[str, Any], said: str) -> None:
+def test_invalid_field_raises_a_one_line_error(change: dict[str, Any], expected: str) -> None:
     with pytest.raises(WireError) as caught:
-        decode(json.dumps(PARKED | change).encode())
-    assert said in str(caught.value) and "\n" not in str(caught.value)
+        decode(json.dumps(IDLE | change).encode())
+    assert expected in str(caught.value) and "\n" not in str(caught.value)
 
 
 def test_missing_field_is_rejected_even_with_a_default() -> None:
@@ -210,7 +208,7 @@ def test_integer_keys_must_be_canonical(key: str) -> None:
 
 
 def test_random_input_yields_a_message_or_wire_error() -> None:
-    dice = random.Random(20261130)
+    rng = random.Random(20261130)
     seeds = [
         encode(Hello(version=1, token="t", worker=3, pid=44, role="control")),
         encode(
@@ -237,18 +235,18 @@ def test_random_input_yields_a_message_or_wire_error() -> None:
         b":",
         b"0",
     ]
-    refused = 0
+    rejected = 0
     for _ in range(10_000):
-        if dice.random() < 0.2:
-            data = dice.randbytes(dice.randrange(60))
+        if rng.random() < 0.2:
+            data = rng.randbytes(rng.randrange(60))
         else:
-            text = bytearray(dice.choice(seeds))
-            for _ in range(dice.randrange(1, 5)):
-                start = dice.randrange(len(text))
-                text[start : start + dice.randrange(4)] = dice.choice(pieces)
+            text = bytearray(rng.choice(seeds))
+            for _ in range(rng.randrange(1, 5)):
+                start = rng.randrange(len(text))
+                text[start : start + rng.randrange(4)] = rng.choice(pieces)
             data = bytes(text)
         try:
             decode(data)
         except WireError:
-            refused += 1
-    assert refused > 5_000
+            rejected += 1
+    assert rejected > 5_000

@@ -18,7 +18,7 @@ from keepstep.wire.flight_recorder import CODES, KEPT_CALLS, MAX_GROUPS, Ring, g
 
 
 @pytest.fixture
-def made(tmp_path: Path) -> Ring:
+def recorder(tmp_path: Path) -> Ring:
     return Ring.create(str(tmp_path / "worker-3.ring"), 3)
 
 
@@ -26,65 +26,65 @@ def test_every_supported_collective_has_a_code() -> None:
     assert set(fake_collectives.ANSWERS) <= set(CODES)
 
 
-def test_calls_are_numbered_and_marked_when_they_end(made: Ring) -> None:
-    group = made.add_group()
+def test_calls_are_numbered_and_marked_when_they_end(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(2, "0-1#0", "0-1", 2, 1)
     first = group.enter(CODES["allreduce"], 400)
     second = group.enter(CODES["broadcast"], 8)
     group.ended(first)
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert (log.label, log.size, log.group_rank, log.entered(2)) == ("0-1", 2, 1, 2)
     one, two = log.calls
     assert (one.operation, one.bytes, one.sequence, one.generation) == ("allreduce", 400, 1, 2)
     assert one.ended_ns >= one.entered_ns > 0 and two.ended_ns == 0 and not two.failed
     group.failed(second)
-    assert read(made.copy())[0].calls[1].failed
+    assert read(recorder.copy())[0].calls[1].failed
 
 
-def test_last_hundred_calls_are_kept_and_numbering_continues(made: Ring) -> None:
-    group = made.add_group()
+def test_last_hundred_calls_are_kept_and_numbering_continues(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     for _ in range(1000):
         group.ended(group.enter(CODES["allreduce"], 4))
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert len(log.calls) == KEPT_CALLS and log.calls[-1].sequence == log.entered(0) == 1000
     assert [call.sequence for call in log.calls] == list(range(901, 1001))
 
 
-def test_late_completion_does_not_mark_a_newer_call(made: Ring) -> None:
-    group = made.add_group()
+def test_late_completion_does_not_mark_a_newer_call(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     old = group.enter(CODES["allreduce"], 4)
     for _ in range(128):
         group.enter(CODES["allreduce"], 4)
     group.ended(old)
-    assert all(call.ended_ns == 0 for call in read(made.copy())[0].calls)
+    assert all(call.ended_ns == 0 for call in read(recorder.copy())[0].calls)
 
 
-def test_new_generation_restarts_numbering_and_keeps_older_calls(made: Ring) -> None:
-    group = made.add_group()
+def test_new_generation_restarts_numbering_and_keeps_older_calls(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.enter(CODES["allreduce"], 4)
     group.enter(CODES["allreduce"], 4)
     group.begin(1, "k", "0-1", 2, 0)
     group.enter(CODES["barrier"], 0)
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert [(call.generation, call.sequence) for call in log.calls] == [(0, 1), (0, 2), (1, 1)]
     assert log.entered(0) == 2 and log.entered(1) == 1 and log.entered(7) == 0
 
 
-def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(made: Ring) -> None:
-    group = made.add_group()
+def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.enter(CODES["recv"], 64, 1)
     group.enter(CODES["recv_anysource"], 64, -1)
     group.enter(CODES["allreduce"], 4)
-    calls = read(made.copy())[0].calls
+    calls = read(recorder.copy())[0].calls
     assert [(c.operation, c.peer, c.sequence) for c in calls] == [
         ("recv", 1, 0),
         ("recv_anysource", -1, 0),
@@ -92,42 +92,42 @@ def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(made: Ring) 
     ]
 
 
-def test_groups_beyond_the_limit_are_not_recorded(made: Ring) -> None:
-    assert all(made.add_group() for _ in range(MAX_GROUPS))
-    assert made.add_group() is None
+def test_groups_beyond_the_limit_are_not_recorded(recorder: Ring) -> None:
+    assert all(recorder.add_group() for _ in range(MAX_GROUPS))
+    assert recorder.add_group() is None
 
 
-def waited(ring: Ring) -> int:
-    return waited_ns(ring.copy(), time.monotonic_ns())
+def waited(recorder: Ring) -> int:
+    return waited_ns(recorder.copy(), time.monotonic_ns())
 
 
-def test_wait_time_depends_only_on_the_latest_call(made: Ring) -> None:
-    assert waited(made) == 0
-    group = made.add_group()
+def test_wait_time_depends_only_on_the_latest_call(recorder: Ring) -> None:
+    assert waited(recorder) == 0
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
-    assert waited(made) == 0
+    assert waited(recorder) == 0
     forgotten = group.enter(CODES["allreduce"], 4)
-    assert 0 < waited(made) < waited(made)
+    assert 0 < waited(recorder) < waited(recorder)
     group.ended(group.enter(CODES["allreduce"], 4))
-    assert waited(made) == 0
+    assert waited(recorder) == 0
     group.ended(forgotten)
 
 
-def test_wait_time_of_a_failed_call_ends_at_the_failure(made: Ring) -> None:
-    group = made.add_group()
+def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.failed(group.enter(CODES["allreduce"], 4))
-    (call,) = read(made.copy())[0].calls
-    assert waited(made) == waited(made) == call.ended_ns - call.entered_ns > 0
+    (call,) = read(recorder.copy())[0].calls
+    assert waited(recorder) == waited(recorder) == call.ended_ns - call.entered_ns > 0
     group.ended(group.enter(CODES["allreduce"], 4))
-    assert waited(made) == 0
+    assert waited(recorder) == 0
 
 
-def test_recording_a_call_takes_microseconds(made: Ring) -> None:
+def test_recording_a_call_takes_microseconds(recorder: Ring) -> None:
     """It typically takes 1-2 us. The bound leaves room for a slow machine."""
-    group = made.add_group()
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     began_s = time.process_time()
@@ -159,9 +159,9 @@ def test_file_in_another_format_is_rejected(tmp_path: Path) -> None:
 
 
 def test_corrupt_snapshot_is_read_without_error() -> None:
-    rubbish = os.urandom(2 * rings._SECTION_BYTES + 4096)
-    read(rubbish)
-    waited_ns(rubbish, time.monotonic_ns())
+    garbage = os.urandom(2 * rings._SECTION_BYTES + 4096)
+    read(garbage)
+    waited_ns(garbage, time.monotonic_ns())
     assert read(b"") == []
 
 

@@ -90,13 +90,13 @@ def test_asyncio_reader_rejects_oversized_frames_and_detects_eof() -> None:
 
 def test_random_streams_yield_frames_or_wire_error() -> None:
     async def check() -> None:
-        dice = random.Random(7)
+        rng = random.Random(7)
         for _ in range(10_000):
             reader = asyncio.StreamReader()
             reader.feed_data(
-                b"".join(frame(dice.randbytes(dice.randrange(9))) for _ in range(dice.randrange(3)))
+                b"".join(frame(rng.randbytes(rng.randrange(9))) for _ in range(rng.randrange(3)))
             )
-            reader.feed_data(dice.randbytes(dice.randrange(12)))
+            reader.feed_data(rng.randbytes(rng.randrange(12)))
             reader.feed_eof()
             try:
                 while await read_frame(reader) is not None:

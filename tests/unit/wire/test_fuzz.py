@@ -68,24 +68,24 @@ JSON = st.recursive(
 )
 
 
-def judged(data: bytes) -> None:
+def check_decode(data: bytes) -> None:
     """Assert that decoding yields a message that round-trips, or a one-line WireError."""
     try:
         message = decode(data)
     except WireError as error:
-        complaint = str(error)
+        error_text = str(error)
     else:
         assert type(message) in TAGS
         assert decode(encode(message)) == message or message != message  # a NaN differs from itself
         return
-    assert complaint and "\n" not in complaint and len(complaint) < 2000
+    assert error_text and "\n" not in error_text and len(error_text) < 2000
 
 
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.4)
 @given(st.binary(max_size=200))
 def test_decode_handles_arbitrary_bytes(data: bytes) -> None:
-    judged(data)
+    check_decode(data)
 
 
 @pytest.mark.timeout(TIMEOUT_S)
@@ -98,29 +98,29 @@ def test_decode_handles_mutated_and_truncated_messages(seed: Any, changes: bytes
     data = bytearray(encode(seed))
     for place_high, place_low, value in zip(*[iter(changes)] * 3, strict=False):
         data[(place_high << 8 | place_low) % len(data)] = value
-    judged(bytes(data[: max(1, length)] if length < len(data) else data))
+    check_decode(bytes(data[: max(1, length)] if length < len(data) else data))
 
 
-def plainest(hint: Any) -> Any:
+def minimal_value(hint: Any) -> Any:
     """Return a minimal JSON value for an annotation, with one item in every container."""
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     simple = {int: 1, float: 0.5, str: "x", bool: True, bytes: "", Any: None}
     if hint in simple:
         return simple[hint]
     if origin in (typing.Union, types.UnionType):
-        return plainest(args[0])
+        return minimal_value(args[0])
     if origin is typing.Literal:
         return args[0]
     if origin is tuple:
-        return [plainest(args[0])]
+        return [minimal_value(args[0])]
     if isinstance(origin, type) and issubclass(origin, Mapping):
-        return {"1": plainest(args[1])}
+        return {"1": minimal_value(args[1])}
     if issubclass(hint, enum.Enum):
         return next(iter(hint)).value
-    return {name: plainest(inner) for name, inner in typing.get_type_hints(hint).items()}
+    return {name: minimal_value(inner) for name, inner in typing.get_type_hints(hint).items()}
 
 
-BODIES = {name: {"type": name, **plainest(cls)} for name, cls in MESSAGE_TYPES.items()}
+BODIES = {name: {"type": name, **minimal_value(cls)} for name, cls in MESSAGE_TYPES.items()}
 
 
 @pytest.mark.timeout(TIMEOUT_S)
@@ -139,7 +139,7 @@ def test_decode_handles_arbitrary_field_values(changes: list[tuple[int, Any]], w
             body[fields[at % len(fields)]] = value
         if not whole:
             body.popitem()
-        judged(json.dumps(body).encode())
+        check_decode(json.dumps(body).encode())
 
 
 RECORD = RecordSent(
@@ -149,16 +149,16 @@ BEFORE = b"shorter" + RECORD.payload[600:]
 FRAME = pack_record(RECORD, BEFORE)
 
 
-def judged_record(data: bytes, before: bytes) -> None:
+def check_unpack(data: bytes, before: bytes) -> None:
     """Assert that unpacking yields a record that round-trips, or a one-line WireError."""
     try:
         record = unpack_record(data, before)
     except WireError as error:
-        complaint = str(error)
+        error_text = str(error)
     else:
         assert unpack_record(pack_record(record, before), before) == record
         return
-    assert complaint and "\n" not in complaint
+    assert error_text and "\n" not in error_text
 
 
 @pytest.mark.timeout(TIMEOUT_S)
@@ -168,7 +168,7 @@ def test_unpack_handles_mutated_and_truncated_records(changes: list[tuple[int, i
     data = bytearray(FRAME)
     for at, value in changes:
         data[at] = value
-    judged_record(bytes(data[:length] if length % 2 else data), BEFORE)
+    check_unpack(bytes(data[:length] if length % 2 else data), BEFORE)
 
 
 @pytest.mark.timeout(TIMEOUT_S)
@@ -183,7 +183,7 @@ def test_unpack_handles_arbitrary_ranges(
     before: bytes, ranges: list[tuple[int, int]], literal: bytes, size: int
 ) -> None:
     head = _HEAD.pack(1, 0, 0, 0, False, 1, bytes(16), size, zlib.crc32(literal), len(ranges))
-    judged_record(head + b"".join(_RANGE.pack(*span) for span in ranges) + literal, before)
+    check_unpack(head + b"".join(_RANGE.pack(*span) for span in ranges) + literal, before)
 
 
 @pytest.fixture(scope="module")
@@ -194,14 +194,14 @@ def source() -> Iterator[StateServer]:
 
 
 IDENTITY = manifest_of(make_state()).identity()
-QUESTION: dict[str, Any] = {"op": "stream", "key": KEY, "wait_s": 1, "identity": IDENTITY}
+BASE_REQUEST: dict[str, Any] = {"op": "stream", "key": KEY, "wait_s": 1, "identity": IDENTITY}
 
 
 @pytest.mark.timeout(TIMEOUT_S)
 @fuzz(0.02)
 @given(
     st.sampled_from(["manifest", "stream", "note", "?"]),
-    st.dictionaries(st.sampled_from([*QUESTION, "after", "held", "near"]), JSON, max_size=2),
+    st.dictionaries(st.sampled_from([*BASE_REQUEST, "after", "held", "near"]), JSON, max_size=2),
     st.lists(st.tuples(st.integers(0, 7), st.integers(0, (1 << 64) - 1), st.integers(0, 40)), max_size=2),
 )
 def test_state_server_handles_arbitrary_requests(
@@ -212,13 +212,13 @@ def test_state_server_handles_arbitrary_requests(
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        text = json.dumps(QUESTION | {"op": op} | changes).encode()
+        text = json.dumps(BASE_REQUEST | {"op": op} | changes).encode()
         ours.sendall(frame(text) + b"".join(REQUEST.pack(*request) for request in requests))
         ours.shutdown(socket.SHUT_WR)
         with contextlib.suppress(OSError, WireError):
-            question = answer(theirs)
-            assert question is not None
-            source._reply(theirs, question)
+            request = answer(theirs)
+            assert request is not None
+            source._reply(theirs, request)
 
 
 def test_minimal_bodies_are_valid_messages() -> None:

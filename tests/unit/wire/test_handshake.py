@@ -14,7 +14,7 @@ def test_handshake_authenticates_both_sides() -> None:
     banner = auth.make_banner()
     auth.check_banner(banner)
     greeting = auth.greet(TOKEN, banner, b"hello")
-    assert auth.hello_of(TOKEN, banner, greeting) == b"hello"
+    assert auth.verify_greeting(TOKEN, banner, greeting) == b"hello"
     answer = auth.reply(TOKEN, banner, greeting, b"welcome")
     assert auth.message_of(TOKEN, banner, greeting, answer) == b"welcome"
     assert TOKEN.encode() not in banner + greeting + answer
@@ -22,9 +22,9 @@ def test_handshake_authenticates_both_sides() -> None:
 
 def test_caller_without_the_token_is_rejected() -> None:
     banner = auth.make_banner()
-    assert auth.hello_of(TOKEN, banner, auth.greet("wrong", banner, b"hello")) is None
+    assert auth.verify_greeting(TOKEN, banner, auth.greet("wrong", banner, b"hello")) is None
     for junk in (b"", b"x", bytes(64), bytes(2000)):
-        assert auth.hello_of(TOKEN, banner, junk) is None
+        assert auth.verify_greeting(TOKEN, banner, junk) is None
 
 
 def test_listener_without_the_token_is_rejected() -> None:
@@ -38,11 +38,11 @@ def test_listener_without_the_token_is_rejected() -> None:
 def test_replayed_or_modified_greeting_is_rejected() -> None:
     banner = auth.make_banner()
     greeting = auth.greet(TOKEN, banner, b"hello")
-    assert auth.hello_of(TOKEN, auth.make_banner(), greeting) is None
+    assert auth.verify_greeting(TOKEN, auth.make_banner(), greeting) is None
     for at in range(len(greeting)):
-        bent = bytearray(greeting)
-        bent[at] ^= 1
-        assert auth.hello_of(TOKEN, banner, bytes(bent)) is None
+        corrupt = bytearray(greeting)
+        corrupt[at] ^= 1
+        assert auth.verify_greeting(TOKEN, banner, bytes(corrupt)) is None
 
 
 def test_reply_is_bound_to_its_greeting() -> None:

@@ -86,23 +86,23 @@ def test_records_are_newest_first_and_start_is_preferred(path: str) -> None:
 
 
 def test_empty_lineage_differs_from_all_zeros(path: str) -> None:
-    with Page.create(path, worker=0) as page:
-        page.write_record("start", 0, "", b"first")
-        page.write_record("start", 0, "0" * 32, b"zeros")
-        first, zeros = page.find("", 0), page.find("0" * 32, 0)
+    with Page.create(path, worker=0) as segment:
+        segment.write_record("start", 0, "", b"first")
+        segment.write_record("start", 0, "0" * 32, b"zeros")
+        first, zeros = segment.find("", 0), segment.find("0" * 32, 0)
         assert first is not None and first.payload == b"first"
         assert zeros is not None and zeros.payload == b"zeros"
 
 
 def test_retried_step_evicts_none_of_the_four_records(path: str) -> None:
-    with Page.create(path, worker=0) as page:
+    with Page.create(path, worker=0) as segment:
         for step in range(5):
-            page.write_record("start", step, LINEAGE, b"start %d" % step)
-            page.write_record("gate", step, LINEAGE, b"gate %d" % step)
+            segment.write_record("start", step, LINEAGE, b"start %d" % step)
+            segment.write_record("gate", step, LINEAGE, b"gate %d" % step)
         for attempt in range(20):
-            page.write_record("start", 4, LINEAGE, b"again %d" % attempt)
-            page.write_record("gate", 4, LINEAGE, b"again %d" % attempt)
-        kept = {(record.kind, record.step): record.payload for record in page.records()}
+            segment.write_record("start", 4, LINEAGE, b"again %d" % attempt)
+            segment.write_record("gate", 4, LINEAGE, b"again %d" % attempt)
+        kept = {(record.kind, record.step): record.payload for record in segment.records()}
         assert kept == {
             ("start", 3): b"start 3",
             ("gate", 3): b"gate 3",
@@ -123,50 +123,50 @@ def test_second_writer_continues_the_sequence(path: str) -> None:
 
 
 def test_corrupt_byte_invalidates_only_its_record(path: str) -> None:
-    with Page.create(path, worker=0) as page:
-        page.write_record("start", 1, LINEAGE, b"one " * 100)
-        page.write_record("start", 2, LINEAGE, b"two " * 100)
+    with Page.create(path, worker=0) as segment:
+        segment.write_record("start", 1, LINEAGE, b"one " * 100)
+        segment.write_record("start", 2, LINEAGE, b"two " * 100)
         data = Path(path).read_bytes()
         for at in (data.index(b"two ") + 37, data.index(b"two ") - 40):
             with open(path, "r+b") as file:
                 file.seek(at)
                 file.write(bytes([data[at] ^ 1]))
-            assert [record.step for record in page.records()] == [1]
+            assert [record.step for record in segment.records()] == [1]
             with open(path, "r+b") as file:
                 file.seek(at)
                 file.write(data[at : at + 1])
-        assert [record.step for record in page.records()] == [2, 1]
+        assert [record.step for record in segment.records()] == [2, 1]
 
 
 def test_oversized_payload_error_names_both_sizes(path: str) -> None:
-    with Page.create(path, worker=0, record_bytes=1000) as page:
-        page.write_record("start", 0, "", b"x" * 1000)
+    with Page.create(path, worker=0, record_bytes=1000) as segment:
+        segment.write_record("start", 0, "", b"x" * 1000)
         with pytest.raises(ValueError, match=r"1001 bytes .* 1000 bytes"):
-            page.write_record("start", 1, "", b"x" * 1001)
-        assert [record.step for record in page.records()] == [0]
+            segment.write_record("start", 1, "", b"x" * 1001)
+        assert [record.step for record in segment.records()] == [0]
 
 
 def test_invalid_arguments_and_files_are_rejected(path: str) -> None:
-    with Page.create(path, worker=0) as page:
+    with Page.create(path, worker=0) as segment:
         with pytest.raises(ValueError, match="'start' or 'gate'"):
-            page.write_record("end", 0, "", b"")
+            segment.write_record("end", 0, "", b"")
         with pytest.raises(ValueError, match="32 hex digits"):
-            page.write_record("start", 0, "abc", b"")
+            segment.write_record("start", 0, "abc", b"")
     with pytest.raises(FileExistsError):
         Page.create(path, worker=0)
     with open(path, "r+b") as file:
         file.truncate(8192)
     with pytest.raises(WireError, match="8192 bytes"):
         Page.open(path)
-    for content, complaint in ((b"", "too few"), (b"x" * 8192, "not a shared-memory segment")):
+    for content, error_text in ((b"", "too few"), (b"x" * 8192, "not a shared-memory segment")):
         Path(path).write_bytes(content)
-        with pytest.raises(WireError, match=complaint):
+        with pytest.raises(WireError, match=error_text):
             Page.open(path)
 
 
 def test_the_file_is_private_and_sparse(path: str) -> None:
-    with Page.create(path, worker=0) as page:
-        page.write_record("start", 0, "", b"x" * 16384)
+    with Page.create(path, worker=0) as segment:
+        segment.write_record("start", 0, "", b"x" * 16384)
         status = os.stat(path)
         assert status.st_mode & 0o777 == 0o600
         assert status.st_blocks * 512 < 1 << 20 < status.st_size
@@ -182,20 +182,20 @@ def test_module_imports_neither_torch_nor_numpy() -> None:
 WRITE_FOR_EVER = """
 import hashlib, sys
 from keepstep.wire.shared_memory import Page
-page = Page.open(sys.argv[1])
-step = max((record.step for record in page.records()), default=-1) + 1
+segment = Page.open(sys.argv[1])
+step = max((record.step for record in segment.records()), default=-1) + 1
 print("writing", flush=True)
 while True:
     body = step.to_bytes(8, "big") * (1 + step * 97 % 4000)
-    page.write_record("start" if step % 2 else "gate", step, "", hashlib.sha256(body).digest() + body)
-    page.step = step
+    segment.write_record("start" if step % 2 else "gate", step, "", hashlib.sha256(body).digest() + body)
+    segment.step = step
     step += 1
 """
 
 
-def check_whole(page: Page) -> list[int]:
+def check_records(segment: Page) -> list[int]:
     steps = []
-    for record in page.records():
+    for record in segment.records():
         digest, body = record.payload[:32], record.payload[32:]
         assert hashlib.sha256(body).digest() == digest
         assert body[:8] == record.step.to_bytes(8, "big")
@@ -205,12 +205,12 @@ def check_whole(page: Page) -> list[int]:
 
 @pytest.mark.timeout(60)
 def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
-    with Page.create(path, worker=0) as page:
+    with Page.create(path, worker=0) as segment:
         seen: set[int] = set()
         with child(WRITE_FOR_EVER, path):
             until = time.monotonic() + 1.5
             while time.monotonic() < until:
-                seen.update(check_whole(page))
+                seen.update(check_records(segment))
         assert len(seen) > 50
 
 
@@ -218,14 +218,14 @@ def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
 def test_latest_four_records_survive_sigkill_during_a_write(path: str) -> None:
     rng = random.Random(1)
     last = -1
-    with Page.create(path, worker=0) as page:
+    with Page.create(path, worker=0) as segment:
         for _ in range(12):
             with child(WRITE_FOR_EVER, path):
                 time.sleep(rng.uniform(0.01, 0.06))  # kill at a random point
-            steps = check_whole(page)
+            steps = check_records(segment)
             assert len(steps) == KEPT_RECORDS
             assert steps == list(range(steps[0], steps[0] - KEPT_RECORDS, -1))
-            assert steps[0] in (page.step, page.step + 1) and steps[0] > last
+            assert steps[0] in (segment.step, segment.step + 1) and steps[0] > last
             last = steps[0]
 
 
@@ -240,11 +240,11 @@ def test_writes_take_microseconds(path: str, capsys: pytest.CaptureFixture[str])
             best = min(best, (time.perf_counter() - begin) / times)
         return best * 1e6
 
-    with Page.create(path, worker=0) as page:
+    with Page.create(path, worker=0) as segment:
         payload = os.urandom(16384)
-        write = best_us(lambda: page.write_record("gate", 1, LINEAGE, payload), 500)
-        enter = best_us(lambda: page.enter(Phase.GATE), 5000)
-        count = best_us(lambda: setattr(page, "collectives", page.collectives + 1), 5000)
+        write = best_us(lambda: segment.write_record("gate", 1, LINEAGE, payload), 500)
+        enter = best_us(lambda: segment.enter(Phase.GATE), 5000)
+        count = best_us(lambda: setattr(segment, "collectives", segment.collectives + 1), 5000)
     with capsys.disabled():
         print(
             f"\n  segment: 16 KiB record {write:.1f} us, enter(phase) {enter:.2f} us, counter += 1 "

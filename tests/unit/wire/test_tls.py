@@ -25,7 +25,7 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls") / "foreign", "somebody else")
 
 
-def talk(
+def echo(
     server: TlsFiles | None, client: TlsFiles | None, *, host: str = "127.0.0.1", by_name: bool = True
 ) -> str:
     """Echo a message between two real sockets. Return "ok" or the client's error."""
@@ -63,22 +63,22 @@ def talk(
 
 
 def test_certificates_from_one_authority_connect(own: Authority) -> None:
-    assert talk(own.issue("server"), own.issue("client", ["elsewhere"])) == "ok"
+    assert echo(own.issue("server"), own.issue("client", ["elsewhere"])) == "ok"
 
 
 def test_each_certificate_error_is_explained(own: Authority, foreign: Authority) -> None:
     client = own.issue("client2")
-    assert "not signed by the authority in --tls-ca" in talk(foreign.issue("server"), client)
-    assert "certificate of the controller has expired" in talk(own.issue("old", expired=True), client)
+    assert "not signed by the authority in --tls-ca" in echo(foreign.issue("server"), client)
+    assert "certificate of the controller has expired" in echo(own.issue("old", expired=True), client)
     named = own.issue("named", ["node7.example"])
-    assert "is for another host" in talk(named, client)
-    assert talk(named, client, by_name=False) == "ok"  # host names are not checked between nodes
+    assert "is for another host" in echo(named, client)
+    assert echo(named, client, by_name=False) == "ok"  # host names are not checked between nodes
     mixed = dataclasses.replace(foreign.issue("client"), ca=str(own.certificate))
-    assert "does not accept our certificate" in talk(own.issue("server3"), mixed)
+    assert "does not accept our certificate" in echo(own.issue("server3"), mixed)
     expired = own.issue("client3", expired=True)
-    assert "does not accept our certificate: it has expired" in talk(own.issue("server4"), expired)
-    assert "requires a certificate" in talk(own.issue("server5"), None)
-    assert "does not use TLS" in talk(None, client)
+    assert "does not accept our certificate: it has expired" in echo(own.issue("server4"), expired)
+    assert "requires a certificate" in echo(own.issue("server5"), None)
+    assert "does not use TLS" in echo(None, client)
 
 
 def test_unusable_files_raise_a_clear_error(own: Authority, tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         with socket.create_connection(listener.getsockname()) as sender:
-            taker, _ = listener.accept()
-            with taker:
+            receiver, _ = listener.accept()
+            with receiver:
                 sender.sendall(b"a word")
                 until_s = time.monotonic() + 5
                 while unacknowledged(sender.fileno()):

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.failover import ENTRIES, ESTATE, DeputyDesk
+from keepstep.agent.control.failover import ENTRIES, ESTATE, RaftFollower
 from keepstep.core.failover.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -25,22 +25,22 @@ from keepstep.wire.codec import as_json, decode
 SEATS = ("(controller)", "a", "b")
 
 
-def question(
+def append_request(
     *hashes: str, after: int = 0, before: str = "", term: int = 1, seats: tuple[str, ...] = SEATS
 ) -> dict[str, Any]:
     """Return the arguments of a "keep_ledger" RPC that ends with the controller's latest entry."""
-    order = AppendEntries(
+    request = AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=True
     )
     entries = [[after + n, 0, "note", "{}", "", name] for n, name in enumerate(hashes, 1)]
     about = {"kit": {}, "after_s": 4.0, "addresses": {"a": "", "b": "there"}}
-    return {"order": as_json(order), "entries": entries, **about}
+    return {"order": as_json(request), "entries": entries, **about}
 
 
-class Desk(DeputyDesk):
+class Follower(RaftFollower):
     """The follower on node a. `away` is how long the controller has been unreachable, in seconds."""
 
-    def __init__(self, folder: Path, *, able: bool = True) -> None:
+    def __init__(self, folder: Path, *, can_host: bool = True) -> None:
         self.away, self.seen, self.hosted = 0.0, [], []
         config = AgentConfig(
             controller_url="ws://127.0.0.1:1/agent",
@@ -48,17 +48,17 @@ class Desk(DeputyDesk):
             node="a",
             slots=1,
             run_dir=folder,
-            host_controller=self.host if able else None,
+            host_controller=self.host if can_host else None,
         )
         super().__init__(config, lambda: self.away, self.seen.append)
-        self._recall()
+        self._load_saved()
 
     async def host(self, folder: Path) -> None:
         self.hosted.append(folder)
 
-    def kept(self, *hashes: str, **more: Any) -> AppendEntriesReply:
+    def append(self, *hashes: str, **more: Any) -> AppendEntriesReply:
         """Send these entries to the follower and return its reply."""
-        found = decode(asyncio.run(self.keep(question(*hashes, **more))))
+        found = decode(asyncio.run(self.keep(append_request(*hashes, **more))))
         assert isinstance(found, AppendEntriesReply)
         return found
 
@@ -75,142 +75,144 @@ class Desk(DeputyDesk):
 
 
 def test_entries_and_votes_survive_an_agent_restart(tmp_path: Path) -> None:
-    desk = Desk(tmp_path)
-    assert desk.kept("1", "2").ok and desk.kept("3", after=2, before="2").ok
-    assert desk.written == ["1", "2", "3"]
-    desk = Desk(tmp_path)
-    desk.away = 60.0
-    assert not desk.votes(), "a restarted agent is not a voter until the controller adds it"
-    assert desk.kept(after=3, before="3").ok
-    desk.away = 1.0
-    assert not desk.votes(), "the controller was reachable too recently"
-    desk.away = 2.0
-    assert desk.votes()
-    desk = Desk(tmp_path)
-    refused = desk.kept("4", after=3, before="3")
-    assert (refused.ok, refused.term) == (False, 2), "a controller of an older term must be rejected"
-    assert desk.kept("4", after=3, before="3", term=2).ok
-    desk.away = 60.0
-    assert not desk.votes(term=2, seat="c"), "it has already voted in that term"
+    follower = Follower(tmp_path)
+    assert follower.append("1", "2").ok and follower.append("3", after=2, before="2").ok
+    assert follower.written == ["1", "2", "3"]
+    follower = Follower(tmp_path)
+    follower.away = 60.0
+    assert not follower.votes(), "a restarted agent is not a voter until the controller adds it"
+    assert follower.append(after=3, before="3").ok
+    follower.away = 1.0
+    assert not follower.votes(), "the controller was reachable too recently"
+    follower.away = 2.0
+    assert follower.votes()
+    follower = Follower(tmp_path)
+    rejected = follower.append("4", after=3, before="3")
+    assert (rejected.ok, rejected.term) == (False, 2), "a controller of an older term must be rejected"
+    assert follower.append("4", after=3, before="3", term=2).ok
+    follower.away = 60.0
+    assert not follower.votes(term=2, seat="c"), "it has already voted in that term"
 
 
 def test_conflicting_entries_are_removed_from_the_file(tmp_path: Path) -> None:
-    desk = Desk(tmp_path)
-    desk.kept("1", "2", "3")
-    assert desk.kept("2'", after=1, before="1", term=2).ok
-    assert desk.written == ["1", "2'"]
+    follower = Follower(tmp_path)
+    follower.append("1", "2", "3")
+    assert follower.append("2'", after=1, before="1", term=2).ok
+    assert follower.written == ["1", "2'"]
 
 
 def test_partially_written_entry_is_requested_again(tmp_path: Path) -> None:
-    desk = Desk(tmp_path)
-    desk.kept("1", "2")
+    follower = Follower(tmp_path)
+    follower.append("1", "2")
     file = tmp_path / "deputy-a" / ENTRIES
     file.write_text(file.read_text()[:-5])
-    desk = Desk(tmp_path)
-    assert desk.kept("3", after=2, before="2") == AppendEntriesReply(ok=False, term=1, length=1, head="1")
-    assert desk.kept("2", "3", after=1, before="1").ok
-    assert desk.written == ["1", "2", "3"]
+    follower = Follower(tmp_path)
+    assert follower.append("3", after=2, before="2") == AppendEntriesReply(
+        ok=False, term=1, length=1, head="1"
+    )
+    assert follower.append("2", "3", after=1, before="1").ok
+    assert follower.written == ["1", "2", "3"]
 
 
-def fill(disk: pytest.MonkeyPatch) -> None:
+def fill_disk(disk: pytest.MonkeyPatch) -> None:
     """Make every file open fail as if the disk were full."""
 
-    def refuse(*_: Any, **__: Any) -> None:
+    def fail(*_: Any, **__: Any) -> None:
         raise OSError("no space left on device")
 
-    disk.setattr(Path, "open", refuse)
+    disk.setattr(Path, "open", fail)
 
 
 def test_failure_to_persist_a_term_discards_the_replica(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = Desk(tmp_path)
+    follower = Follower(tmp_path)
     with monkeypatch.context() as disk:
-        fill(disk)
+        fill_disk(disk)
         with pytest.raises(OSError, match="no space"):
-            desk.kept("1", "2")
-    desk.away = 60.0
-    assert not desk.votes(), "it may lack entries that a quorum relied on"
-    assert not desk.kept("3", after=2, before="2").ok, "the second entry is not here"
-    assert desk.kept("1", "2", "3").ok
-    assert desk.written == ["1", "2", "3"]
+            follower.append("1", "2")
+    follower.away = 60.0
+    assert not follower.votes(), "it may lack entries that a quorum relied on"
+    assert not follower.append("3", after=2, before="2").ok, "the second entry is not here"
+    assert follower.append("1", "2", "3").ok
+    assert follower.written == ["1", "2", "3"]
 
 
 def test_full_disk_does_not_block_appending_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise full disks on both followers would block all commits until the controller exits."""
-    desk = Desk(tmp_path)
-    assert desk.kept("1").written
+    follower = Follower(tmp_path)
+    assert follower.append("1").written
     with monkeypatch.context() as disk:
-        fill(disk)
-        found = desk.kept("2", after=1, before="1", seats=("(controller)", "a"))
+        fill_disk(disk)
+        found = follower.append("2", after=1, before="1", seats=("(controller)", "a"))
         assert found.ok and found.length == 2 and not found.written
-        desk.away = 60.0
-        assert not desk.votes(), "an unpersisted vote could be cast twice"
-        desk.away = 0.0
-    assert desk.kept("3", after=2, before="2").written
-    assert desk.written == ["1", "2", "3"]
+        follower.away = 60.0
+        assert not follower.votes(), "an unpersisted vote could be cast twice"
+        follower.away = 0.0
+    assert follower.append("3", after=2, before="2").written
+    assert follower.written == ["1", "2", "3"]
 
 
 def test_resigning_stops_voting_and_job_end_deletes_the_replica(tmp_path: Path) -> None:
-    desk = Desk(tmp_path)
-    desk.kept("1")
-    desk.away = 60.0
-    desk.resign(over=False)
-    assert not desk.votes()
-    assert desk.kept("1", "2").ok and desk.written == ["1", "2"]
-    desk.resign(over=True)
+    follower = Follower(tmp_path)
+    follower.append("1")
+    follower.away = 60.0
+    follower.resign(over=False)
+    assert not follower.votes()
+    assert follower.append("1", "2").ok and follower.written == ["1", "2"]
+    follower.resign(over=True)
     assert not list(tmp_path.iterdir())
 
 
 def test_node_that_cannot_host_a_controller_rejects_entries(tmp_path: Path) -> None:
     with pytest.raises(WireError, match="this node cannot host a controller"):
-        Desk(tmp_path, able=False).kept("1")
+        Follower(tmp_path, can_host=False).append("1")
 
 
 def test_new_controller_address_is_shared_and_persisted(tmp_path: Path) -> None:
-    desk = Desk(tmp_path)
-    assert desk.answer(LeaderQuery(job="j")).url == ""
+    follower = Follower(tmp_path)
+    assert follower.answer(LeaderQuery(job="j")).url == ""
     for term, url in ((3, "ws://three"), (2, "ws://two")):
-        desk.answer(ControllerMoved(job="j", term=term, url=url))
-    assert desk.seen == ["ws://three"], "the highest term wins"
-    for one in (desk, Desk(tmp_path)):
+        follower.answer(ControllerMoved(job="j", term=term, url=url))
+    assert follower.seen == ["ws://three"], "the highest term wins"
+    for one in (follower, Follower(tmp_path)):
         assert one.answer(LeaderQuery(job="j")) == ControllerMoved(job="j", term=3, url="ws://three")
         assert one.answer(LeaderQuery(job="another")).url == ""
 
 
 def test_candidate_that_votes_for_another_node_is_not_elected(tmp_path: Path) -> None:
     """Otherwise one term could have two leaders."""
-    desk = Desk(tmp_path)
-    desk.kept("1")
-    desk.away = 60.0
+    follower = Follower(tmp_path)
+    follower.append("1")
+    follower.away = 60.0
 
     async def granted(peer: str, ballot: RequestVote) -> bool:
-        assert desk.votes(term=ballot.term + 1)
+        assert follower.votes(term=ballot.term + 1)
         return True
 
-    desk._ask = granted  # type: ignore[method-assign]
-    assert not asyncio.run(desk._wins(trial=False))
+    follower._request_vote = granted  # type: ignore[method-assign]
+    assert not asyncio.run(follower._run_ballot(trial=False))
 
 
 def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
-    async def elect(desk: Desk) -> None:
-        running = asyncio.create_task(desk.run())
+    async def elect(follower: Follower) -> None:
+        running = asyncio.create_task(follower.run())
         await asyncio.sleep(0)
-        await desk.keep(question("1", "2"))
-        desk.away = 60.0
-        while not desk.hosted:
+        await follower.keep(append_request("1", "2"))
+        follower.away = 60.0
+        while not follower.hosted:
             await asyncio.sleep(0.01)
         running.cancel()
 
-    desk = Desk(tmp_path)
+    follower = Follower(tmp_path)
 
     async def granted(peer: str, ballot: RequestVote) -> bool:
         return True
 
-    desk._ask = granted  # type: ignore[method-assign]
-    asyncio.run(asyncio.wait_for(elect(desk), 20))
-    (folder,) = desk.hosted
-    estate = json.loads((folder / ESTATE).read_text())
-    assert (estate["seat"], estate["term"], tuple(estate["seats"])) == ("a", 2, SEATS)
+    follower._request_vote = granted  # type: ignore[method-assign]
+    asyncio.run(asyncio.wait_for(elect(follower), 20))
+    (folder,) = follower.hosted
+    state = json.loads((folder / ESTATE).read_text())
+    assert (state["seat"], state["term"], tuple(state["seats"])) == ("a", 2, SEATS)
     assert len((folder / ENTRIES).read_text().splitlines()) == 2
-    assert not desk.votes(term=9), "the replica now belongs to the controller"
+    assert not follower.votes(term=9), "the replica now belongs to the controller"

@@ -41,17 +41,17 @@ def test_progress_of_an_older_generation_is_not_merged() -> None:
 def test_full_outbox_keeps_exits_and_failure_reports() -> None:
     outbox = Outbox(limit=4)
     exits = [WorkerExited(worker=w, status=1) for w in range(5)]
-    complaint = FailureReported(worker=1, generation=0, reason="gone")
+    report = FailureReported(worker=1, generation=0, reason="gone")
     outbox.put(progress(1, 7))
     outbox.put(Resumed(worker=0, generation=0, step=1))
-    for event in [complaint, *exits]:
+    for event in [report, *exits]:
         outbox.put(event)
     assert outbox.dropped == 2
-    assert asyncio.run(drained(outbox)) == [complaint, *exits]
+    assert asyncio.run(drained(outbox)) == [report, *exits]
 
 
 def test_event_stays_queued_until_sent() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         outbox = Outbox()
         waiting = asyncio.create_task(outbox.first())
         await asyncio.sleep(0)
@@ -61,11 +61,11 @@ def test_event_stays_queued_until_sent() -> None:
         outbox.done(ticket)
         assert await drained(outbox) == [progress(2)]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_matching_events_are_batched_without_delaying_others() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         outbox = Outbox()
         back = [Resumed(worker=worker, generation=1, step=4) for worker in range(3)]
         outbox.put(back[0])
@@ -84,4 +84,4 @@ def test_matching_events_are_batched_without_delaying_others() -> None:
         tickets, event = await outbox.next("a", others_s=0)
         assert event == back[2]
 
-    asyncio.run(story())
+    asyncio.run(scenario())

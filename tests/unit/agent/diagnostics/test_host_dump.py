@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from pathlib import Path
 
@@ -61,3 +62,51 @@ def test_old_and_undated_kernel_lines_are_not_notable() -> None:
     old, near, plain = at(3600, "NVRM: Xid 79"), at(20, "NVRM: Xid 48"), at(10, "eth0: link becomes ready")
     without_time = "NVRM: Xid 13"
     assert host_dump.notable([old, near, plain, without_time], 1e9 - host_dump.RECENT_S) == [near]
+
+
+def test_recent_hardware_errors_in_kernel_records_are_notable() -> None:
+    xid = "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus"
+    records = [(1.0, "Out of memory: Killed"), (5000.0, xid), (5001.0, "usb 1-1: new device")]
+    lines = [
+        host_dump._kernel_line(f"6,1,{int(at * 1e6)},-;{text}\n X=y".encode(), 0.0) for at, text in records
+    ]
+    assert [line[20:] for line in host_dump.notable(lines, since_s=4000.0)] == [xid]
+    assert len(host_dump.notable(lines)) == 2
+
+
+def test_kernel_lines_include_the_latest_message() -> None:
+    mark = f"a test of keepstep's diagnostics, {os.getpid()}"
+    try:
+        with open("/dev/kmsg", "wb", buffering=0) as kmsg:
+            kmsg.write(f"{mark}\n".encode())
+    except OSError as error:
+        lines, why = host_dump.kernel_lines()
+        assert lines or why
+        pytest.skip(f"cannot write to the kernel log: {error}")
+    lines, _ = host_dump.kernel_lines()
+    assert any(line.endswith(mark) for line in lines[-20:])
+
+
+def test_host_snapshot_includes_total_memory() -> None:
+    assert host_dump.host()["memory"]["MemTotal"].endswith("kB")
+
+
+def test_host_snapshot_omits_sources_that_cannot_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """/proc is empty, one thermal zone has no reading, another has an invalid one and a directory is missing."""
+    root = tmp_path / "root"
+    for number, reading in enumerate(("41000", None, "N/A")):
+        zone = root / f"sys/class/thermal/thermal_zone{number}"
+        zone.mkdir(parents=True)
+        (zone / "type").write_text("cpu")
+        if reading is not None:
+            (zone / "temp").write_text(reading)
+    monkeypatch.setattr(host_dump, "Path", lambda path: root / path.lstrip("/"))
+
+    snapshot = host_dump.host(tmp_path / "missing", tmp_path)
+
+    assert set(snapshot) == {"load", "cores", "memory", "heat_celsius", "room"}
+    assert snapshot["memory"] == {}
+    assert snapshot["heat_celsius"] == {"thermal_zone0 cpu": 41.0}
+    assert list(snapshot["room"]) == [str(tmp_path)]

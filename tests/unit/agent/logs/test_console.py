@@ -31,7 +31,7 @@ class Screen:
         self.console.promoted(worker, rank, generation, fresh=True)
 
     def shown(self) -> list[str]:
-        self.console.turn()
+        self.console.poll()
         texts = [line.text for line in self.lines]
         self.lines.clear()
         return texts
@@ -105,8 +105,8 @@ def test_excess_backlog_is_skipped_with_a_notice(screen: Screen, monkeypatch: py
     monkeypatch.setattr(module, "MAX_BACKLOG_BYTES", 10)
     screen.member(0, 0)
     screen.write(0, "a" * 50 + "\nlast line\n")
-    said, last = (text.split("] ")[1] for text in screen.shown())
-    assert said.startswith("... 51 bytes skipped, see ") and last == "last line"
+    message, last = (text.split("] ")[1] for text in screen.shown())
+    assert message.startswith("... 51 bytes skipped, see ") and last == "last line"
 
 
 @pytest.mark.parametrize(
@@ -136,9 +136,9 @@ def test_spare_warm_up_output_is_hidden(screen: Screen) -> None:
     screen.console.follow(3, 3)
     screen.write(3, "starting\n", "stderr")
     screen.console.hide(3)
-    screen.write(3, "rehearsing\n", "stderr")
+    screen.write(3, "warming up\n", "stderr")
     assert screen.shown() == []
-    screen.write(3, "still rehear", "stderr")
+    screen.write(3, "still warm", "stderr")
     screen.console.promoted(3, 0, 1, fresh=False)
     screen.write(3, "now it counts\n", "stderr")
     assert screen.shown() == ["[rank 0 | worker 3 | gen 1] now it counts"]
@@ -166,7 +166,7 @@ def test_held_output_is_shown_if_init_is_never_called(
     for worker in (0, 1):
         screen.console.follow(worker, worker)
         screen.write(worker, "alone\n", "stderr")
-    screen.console.greeted(1)
+    screen.console.on_hello(1)
     assert screen.shown() == ["[worker 0] alone"]
 
 
@@ -202,16 +202,21 @@ def fields(line: ConsoleLine) -> tuple[Any, ...]:
 def test_console_line_carries_stream_worker_rank_and_generation(screen: Screen) -> None:
     screen.member(4, 0, 2)
     screen.write(4, "x\n", "stderr")
-    screen.console.turn()
+    screen.console.poll()
     assert [fields(line) for line in screen.lines] == [("stderr", 4, 0, 2)]
 
 
 def test_broken_pipe_does_not_stop_the_console(tmp_path: Path) -> None:
+    attempted: list[str] = []
+
     def broken(line: ConsoleLine) -> None:
+        attempted.append(line.text)
         raise BrokenPipeError
 
     screen = Screen(tmp_path)
     screen.console = Console(broken, tmp_path, "0", "0")
     screen.member(0, 0)
-    screen.write(0, "x\n")
-    screen.console.turn()
+    for text in ("one\ntwo\n", "three\n"):
+        screen.write(0, text)
+        screen.console.poll()
+    assert attempted == [f"[rank 0 | worker 0 | gen 0] {word}" for word in ("one", "two", "three")]

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from keepstep.agent.peers.backup_store import KeptRecords
+from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.chunk_pool import ChunkPool
-from keepstep.agent.peers.sessions import KeepRole
+from keepstep.agent.peers.sessions import BackupHandler
 from keepstep.wire.backup_frames import RecordSent, pack_record, unpack_ack
 from keepstep.wire.chunks import PUT, Chunk, pack_index
 
 
 def test_a_full_pool_rejects_records_until_outdated_ones_are_dropped() -> None:
-    kept, replies = KeptRecords(), []
-    kept.chunks = ChunkPool(limit_bytes=150_000)
-    role = KeepRole(1, kept, replies.append, lambda worker, record: None)
+    backups, replies = BackupStore(), []
+    backups.chunks = ChunkPool(limit_bytes=150_000)
+    role = BackupHandler(1, backups, replies.append, lambda worker, record: None)
     for step in range(6):
         data = bytes([step]) * 100_000
         index = pack_index([Chunk(data)])
@@ -21,9 +21,9 @@ def test_a_full_pool_rejects_records_until_outdated_ones_are_dropped() -> None:
         )
         role.received(PUT + data)
         role.received(pack_record(record, b""))
-        assert kept.chunks.used_bytes <= 150_000
+        assert backups.chunks.used_bytes <= 150_000
     assert [unpack_ack(reply)[1] for reply in replies] == [True, False, False, False, False, True]
     role.received(PUT + b"an upload that is never finished")
     role.closed()
-    kept.announce(1, True, 0)
-    assert kept.chunks.used_bytes == 0
+    backups.announce(1, True, 0)
+    assert backups.chunks.used_bytes == 0

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from keepstep.agent.peers.replay_logs import Journals
+from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerReplayLog
 
 
 def test_setup_only_log_is_replaced_by_one_with_the_first_steps() -> None:
     """A local spare began warming up before the rank took its first steps, and now waits for them."""
-    journals = Journals("a", "token", Announcements())
-    journals.adopt(0, b"setup", whole=False)
+    replay_logs = ReplayLogs("a", "token", Announcements())
+    replay_logs.adopt(0, b"setup", whole=False)
     asked = PeerFetch(what="journal", rank=0, lineage=WHOLE)
-    assert journals.get(0) == b"setup"
-    assert journals.get(0, whole=True) is None and journals.answer(asked).data is None
-    journals.take(PeerReplayLog(rank=0, fresh_since=0, data=b"setup and steps", whole=True))
-    assert journals.get(0, whole=True) == journals.answer(asked).data == b"setup and steps"
-    journals.take(PeerReplayLog(rank=0, fresh_since=0, data=b"setup", whole=False))
-    assert journals.get(0) == b"setup and steps"
+    assert replay_logs.get(0) == b"setup"
+    assert replay_logs.get(0, whole=True) is None and replay_logs.answer(asked).data is None
+    replay_logs.take(PeerReplayLog(rank=0, fresh_since=0, data=b"setup and steps", whole=True))
+    assert replay_logs.get(0, whole=True) == replay_logs.answer(asked).data == b"setup and steps"
+    replay_logs.take(PeerReplayLog(rank=0, fresh_since=0, data=b"setup", whole=False))
+    assert replay_logs.get(0) == b"setup and steps"

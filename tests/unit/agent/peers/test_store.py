@@ -32,15 +32,15 @@ class Client:
         return self.answers[-1] if len(self.answers) > before else None
 
 
-def run(story: Callable[[Client], Awaitable[None]]) -> None:
+def run(scenario: Callable[[Client], Awaitable[None]]) -> None:
     async def wrapped() -> None:
-        await story(Client(GenerationStore()))
+        await scenario(Client(GenerationStore()))
 
     asyncio.run(wrapped())
 
 
 def test_get_returns_the_values_that_were_set() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         c.ask("set", "g0/a", value=b"\x00\xff")
         c.ask("set", "g0/b", value=b"")
         reply = c.ask("get", "g0/a", "g0/b")
@@ -48,11 +48,11 @@ def test_get_returns_the_values_that_were_set() -> None:
         assert c.ask("num_keys").number == 2
         assert c.ask("num_keys", "g1/").number == 0
 
-    run(story)
+    run(scenario)
 
 
 def test_get_waits_for_all_keys_without_blocking_other_requests() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         assert c.ask("get", "g0/a", "g0/b", timeout_s=5) is None
         assert c.ask("set", "g0/b", value=b"2").ok
         assert len(c.answers) == 1
@@ -60,22 +60,22 @@ def test_get_waits_for_all_keys_without_blocking_other_requests() -> None:
         assert [answer.request for answer in c.answers] == [2, 1, 3]
         assert c.answers[1].values == (b"1", b"2")
 
-    run(story)
+    run(scenario)
 
 
 def test_wait_times_out() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         assert c.ask("wait", "g0/a", timeout_s=0.05) is None
         await asyncio.sleep(0.3)
         assert [(a.ok, a.detail) for a in c.answers] == [(False, "timeout")]
         assert not c.store._waits and c.store._wait_count == 0
         assert c.ask("wait", "g0/a", timeout_s=0).detail == "timeout"
 
-    run(story)
+    run(scenario)
 
 
 def test_cancelled_request_leaves_no_pending_wait() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         c.ask("get", "g0/a", "g0/b", timeout_s=50)
         assert c.give_up is not None
         c.give_up()
@@ -84,11 +84,11 @@ def test_cancelled_request_leaves_no_pending_wait() -> None:
         c.ask("set", "g0/a", value=b"1")
         assert len(c.answers) == 1
 
-    run(story)
+    run(scenario)
 
 
 def test_add_stores_decimal_text() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         assert c.ask("add", "g0/n", amount=3).number == 3
         assert c.ask("add", "g0/n", amount=-5).number == -2
         assert c.ask("get", "g0/n").values == (b"-2",)
@@ -97,22 +97,22 @@ def test_add_stores_decimal_text() -> None:
         c.ask("set", "g0/n", value=str((1 << 63) - 1).encode())
         assert "64 bits" in c.ask("add", "g0/n", amount=1).detail
 
-    run(story)
+    run(scenario)
 
 
 def test_compare_set_follows_torch() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         assert c.ask("compare_set", "g0/a", expected=b"x", value=b"1").values == (b"x",)
         assert c.ask("check", "g0/a").number == 0
         assert c.ask("compare_set", "g0/a", expected=b"", value=b"1").values == (b"1",)
         assert c.ask("compare_set", "g0/a", expected=b"", value=b"2").values == (b"1",)
         assert c.ask("compare_set", "g0/a", expected=b"1", value=b"2").values == (b"2",)
 
-    run(story)
+    run(scenario)
 
 
 def test_old_generations_are_dropped_and_their_requests_fail() -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         for generation in (1, 2, 3):
             c.ask("set", f"g{generation}/a", value=b"1")
         c.ask("set", "job/a", value=b"1")
@@ -125,7 +125,7 @@ def test_old_generations_are_dropped_and_their_requests_fail() -> None:
         c.store.announce(2)
         assert c.ask("check", "g2/a").number == 1
 
-    run(story)
+    run(scenario)
 
 
 def test_the_store_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def test_the_store_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_STORE_BYTES", 15)
     monkeypatch.setattr(module, "MAX_WAITS", 1)
 
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         assert "larger than 10" in c.ask("set", "g0/a", value=b"x" * 11).detail
         assert c.ask("set", "g0/a", value=b"x" * 10).ok
         assert "more than 15 bytes" in c.ask("set", "g0/b", value=b"x" * 6).detail
@@ -147,13 +147,13 @@ def test_the_store_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert "waiting" in c.ask("wait", "g0/z", timeout_s=50).detail
         assert "characters" in c.ask("set", "g0/" + "k" * 5000).detail
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(("op", "keys"), [("set", ()), ("set", ("a", "b")), ("get", ()), ("check", ("",))])
 def test_invalid_requests_are_rejected(op: str, keys: tuple[str, ...]) -> None:
-    async def story(c: Client) -> None:
+    async def scenario(c: Client) -> None:
         reply = c.ask(op, *keys)
         assert reply is not None and not reply.ok and reply.detail
 
-    run(story)
+    run(scenario)

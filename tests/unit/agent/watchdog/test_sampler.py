@@ -9,23 +9,23 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.agent.watchdog.sampler import FIRST_STEPS, LOOK_S, Pace, Vitals, kin_cpu_s
+from keepstep.agent.watchdog.sampler import FIRST_STEPS, POLL_INTERVAL_S, ReportPacer, Sampler, children_cpu_s
 
 
 def reports_s(progress_s: float, until_s: float) -> list[float]:
     """Return the report times of a node that takes one step per second and polls every POLL_INTERVAL_S."""
-    pace, times, told = Pace(), [], 0
+    pace, times, reported = ReportPacer(), [], 0
     pace.progress_s = progress_s
-    for look in range(round(until_s / LOOK_S)):
-        now_s = look * LOOK_S
-        if pace.is_due(100 + now_s, told) and int(now_s) > told:
-            told = int(now_s)
+    for poll in range(round(until_s / POLL_INTERVAL_S)):
+        now_s = poll * POLL_INTERVAL_S
+        if pace.is_due(100 + now_s, reported) and int(now_s) > reported:
+            reported = int(now_s)
             times.append(now_s)
     return times
 
 
 def test_small_fleet_reports_each_step_immediately() -> None:
-    assert [round(at_s, 1) for at_s in reports_s(LOOK_S, 20)] == list(range(1, 20))
+    assert [round(at_s, 1) for at_s in reports_s(POLL_INTERVAL_S, 20)] == list(range(1, 20))
 
 
 def test_large_fleet_reports_first_steps_immediately_and_spreads_later_ones() -> None:
@@ -41,8 +41,8 @@ def test_large_fleet_reports_first_steps_immediately_and_spreads_later_ones() ->
 def test_timing_interval_scales_with_the_progress_interval_up_to_a_minute(
     progress_s: float, interval_s: float
 ) -> None:
-    vitals = Vitals(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
-    vitals.keep_pace(progress_s)
+    vitals = Sampler(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
+    vitals.set_progress_interval(progress_s)
     assert vitals._timings.interval_s == interval_s
 
 
@@ -62,10 +62,10 @@ subprocess.run([sys.executable, "-c", "while True: pass"])
     ) as worker:
         try:
             assert worker.stdout is not None and worker.stdout.readline() == b"ended\n"
-            ended_s = kin_cpu_s({worker.pid})[worker.pid]
+            ended_s = children_cpu_s({worker.pid})[worker.pid]
             assert ended_s >= 0.2
             deadline_s = time.monotonic() + 30
-            while kin_cpu_s({worker.pid})[worker.pid] < ended_s + 0.2:
+            while children_cpu_s({worker.pid})[worker.pid] < ended_s + 0.2:
                 assert time.monotonic() < deadline_s
                 time.sleep(0.02)
         finally:

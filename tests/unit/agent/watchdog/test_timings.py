@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from keepstep.agent.watchdog.timings import INTERVAL_S, Timings
+from keepstep.agent.watchdog.timings import INTERVAL_S, TimingReporter
 from keepstep.core.events import ComputeTimed
 from keepstep.wire.shared_memory import Page
 
@@ -14,30 +14,30 @@ from keepstep.wire.shared_memory import Page
 def test_window_grows_with_the_step_count_up_to_a_hundred(
     tmp_path: Path,
 ) -> None:
-    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
-        worker: Any = SimpleNamespace(number=5, slot=1, page=page)
-        timings, told = Timings("n0", {5: 3}.get), []
+    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
+        worker: Any = SimpleNamespace(number=5, slot=1, segment=segment)
+        timings, reported = TimingReporter("n0", {5: 3}.get), []
         for number in range(1, 11):
             for _ in range(30):
-                page.count_step(spent_ns=60_000_000, computed_ns=50_000_000 + number)
-            seen = timings.news([worker], number * INTERVAL_S)
+                segment.count_step(spent_ns=60_000_000, computed_ns=50_000_000 + number)
+            seen = timings.report([worker], number * INTERVAL_S)
             assert seen is not None
-            told += seen.timed
-            assert timings.news([worker], (number + 0.5) * INTERVAL_S) is None, "too soon"
-        assert timings.news([worker], 100.0) is None, "no step has ended since"
-    assert [(one.steps, one.window) for one in told[:4]] == [(30, 20), (60, 30), (90, 45), (120, 60)]
-    assert told[1].steps - told[1].window >= told[0].steps
-    assert told[-1] == ComputeTimed(
-        rank=3, slot=1, steps=300, window=100, compute_s=0.050000009, scatter_s=told[-1].scatter_s
+            reported += seen.timed
+            assert timings.report([worker], (number + 0.5) * INTERVAL_S) is None, "too soon"
+        assert timings.report([worker], 100.0) is None, "no step has ended since"
+    assert [(one.steps, one.window) for one in reported[:4]] == [(30, 20), (60, 30), (90, 45), (120, 60)]
+    assert reported[1].steps - reported[1].window >= reported[0].steps
+    assert reported[-1] == ComputeTimed(
+        rank=3, slot=1, steps=300, window=100, compute_s=0.050000009, scatter_s=reported[-1].scatter_s
     )
 
 
 def test_spares_and_ranks_without_gpu_timings_are_not_reported(tmp_path: Path) -> None:
-    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as page:
-        worker: Any = SimpleNamespace(number=5, slot=1, page=page)
+    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
+        worker: Any = SimpleNamespace(number=5, slot=1, segment=segment)
         for _ in range(30):
-            page.count_step(spent_ns=60_000_000, computed_ns=0)
-        assert Timings("n0", {5: 3}.get).news([worker], 10.0) is None
+            segment.count_step(spent_ns=60_000_000, computed_ns=0)
+        assert TimingReporter("n0", {5: 3}.get).report([worker], 10.0) is None
         for _ in range(100):
-            page.count_step(spent_ns=60_000_000, computed_ns=1)
-        assert Timings("n0", lambda worker: None).news([worker], 10.0) is None
+            segment.count_step(spent_ns=60_000_000, computed_ns=1)
+        assert TimingReporter("n0", lambda worker: None).report([worker], 10.0) is None

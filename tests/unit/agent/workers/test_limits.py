@@ -12,7 +12,7 @@ limits.raise_open_files()
 limits.raise_open_files()
 child = subprocess.Popen([sys.executable, "-c", "import resource, sys; sys.stdin.read(1); "
     "print(resource.getrlimit(resource.RLIMIT_NOFILE))"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-limits.give_back(child.pid)
+limits.restore_for_child(child.pid)
 print(resource.getrlimit(resource.RLIMIT_NOFILE), child.communicate("x")[0].strip())
 """
 

@@ -50,7 +50,7 @@ def gone(pid: int) -> bool:
 
 
 def test_stop_gives_all_descendants_the_grace_period_and_waits_for_them(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("pass", fill_grace_s=15.0) as n:
             await n.send(fill(1, FAMILY, run=2, resume=True))
             await n.until(lambda: "ready" in log(n) and "child" in log(n), "the backfill job did not start")
@@ -70,7 +70,7 @@ def test_stop_gives_all_descendants_the_grace_period_and_waits_for_them(node: An
             assert ended.status == 3 and "saved" in log(n), "the child must get the grace period too"
             assert gone(daemon), "a child in a session of its own was left"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_job_that_ignores_sigterm_is_killed_after_the_grace_period(node: Any) -> None:
@@ -78,7 +78,7 @@ def test_job_that_ignores_sigterm_is_killed_after_the_grace_period(node: Any) ->
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready'); time.sleep(300)"
     )
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("pass", fill_grace_s=0.6) as n:
             await n.send(fill(1, stubborn))
             await n.until(lambda: "ready" in log(n), "the backfill job did not start")
@@ -86,11 +86,11 @@ def test_job_that_ignores_sigterm_is_killed_after_the_grace_period(node: Any) ->
             ended = await n.event(BackfillEnded, fill=1)
             assert ended.status == -signal.SIGKILL and ended.waited_s >= 0.6
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_stopped_job_is_killed_without_waiting(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("pass", fill_grace_s=60.0) as n:
             await n.send(fill(1, "import os, time; print('pid', os.getpid()); time.sleep(300)"))
             await n.until(lambda: log(n).endswith("\n"), "the backfill job did not start")
@@ -100,24 +100,24 @@ def test_stopped_job_is_killed_without_waiting(node: Any) -> None:
             await n.send(StopBackfill(fill=1, run=1, node="node-a"))
             assert (await n.event(BackfillEnded, fill=1)).status == -signal.SIGKILL
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 DRIVER = """
 import os, sys, time
 from pathlib import Path
-from keepstep.agent.workers.backfill import await_cleared
+from keepstep.agent.workers.backfill import wait_until_gpu_free
 state = Path(os.environ["FAKE_NVML"])
 state.write_text("gpus 2\\n0.process 70\\n1.process 71\\n")
-print(await_cleared("1", {71, 72}, 0.1))
-print(await_cleared("GPU-1", {71}, 0.0) != "", await_cleared("0", {71, 72}, 9.0) == "")
+print(wait_until_gpu_free("1", {71, 72}, 0.1))
+print(wait_until_gpu_free("GPU-1", {71}, 0.0) != "", wait_until_gpu_free("0", {71, 72}, 9.0) == "")
 if os.fork() == 0:
     time.sleep(0.3)
     state.with_suffix(".draft").write_text("gpus 2\\n")
     os.rename(state.with_suffix(".draft"), state)
     os._exit(0)
 began_s = time.monotonic()
-print(await_cleared("1", {71}, 30.0) == "", 0.2 < time.monotonic() - began_s < 20)
+print(wait_until_gpu_free("1", {71}, 30.0) == "", 0.2 < time.monotonic() - began_s < 20)
 """
 
 
@@ -138,7 +138,7 @@ def test_gpu_is_free_once_the_driver_no_longer_lists_the_processes(tmp_path: Pat
 
 
 def test_exit_and_start_failure_are_reported(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("pass") as n:
             await n.send(fill(1, "raise SystemExit(7)"))
             assert (await n.event(BackfillEnded, fill=1)).status == 7
@@ -149,20 +149,20 @@ def test_exit_and_start_failure_are_reported(node: Any) -> None:
             ended = await n.event(BackfillEnded, fill=2)
             assert ended.status == 127 and "No such file" in ended.detail
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_backfill_job_stops_with_the_agent(node: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with node("pass", fill_grace_s=60.0) as n:
             await n.send(fill(1, FAMILY))
             await n.until(lambda: "ready" in log(n), "the backfill job did not start")
             daemon = int(log(n).split("daemon")[1].split()[0])
             await n.send(Stop(hard=False))
             await asyncio.wait_for(n.running, 20)
-            assert gone(daemon) and not n.page_dir.exists()
+            assert gone(daemon) and not n.segment_dir.exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_guardian_kills_only_the_backfill_processes(tmp_path: Path) -> None:

@@ -15,23 +15,23 @@ from keepstep.wire import shared_memory
 
 pytestmark = pytest.mark.integration
 
-LIE = """
+SEND = """
 import worker_side
 from keepstep.core.events import (
     FailureReported, FingerprintTaken, Resumed, StateDescribed, StateReceived, WorkerExited
 )
 from keepstep.core.types import StatePart
 from keepstep.wire.messages import ReplayLogStored
-c = worker_side.park()
+c = worker_side.connect_idle()
 c.receive()
-c.send({lie})
+c.send({source})
 print("closed", c.receive(), flush=True)
 """
 
 PART = 'part="parameters", identity="p", tensors=1'
 DESCRIBED = 'worker=1, rank=1, step=2, shard="s", place="a whole copy"'
 
-LIES = {
+INVALID_MESSAGES = {
     'FailureReported(worker=0, generation=0, reason="of another")': "worker 1 sent a message as worker 0",
     'FailureReported(worker=1, generation=7, reason="")': "generation 7 was never announced, the newest is 0",
     'FailureReported(worker=1, generation=0, reason="", step=-1)': "step cannot be -1",
@@ -46,53 +46,55 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize(("lie", "said"), LIES.items(), ids=[str(n) for n in range(len(LIES))])
-def test_invalid_message_is_rejected_and_reported(node: Any, lie: str, said: str) -> None:
-    async def story() -> None:
-        async with node(LIE.format(lie=lie), world_size=2) as n:
+@pytest.mark.parametrize(
+    ("source", "message"), INVALID_MESSAGES.items(), ids=[str(n) for n in range(len(INVALID_MESSAGES))]
+)
+def test_invalid_message_is_rejected_and_reported(node: Any, source: str, message: str) -> None:
+    async def scenario() -> None:
+        async with node(SEND.format(source=source), world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
-            assert suspected.reason.startswith("it breaks the protocol: ") and said in suspected.reason
+            assert suspected.reason.startswith("it breaks the protocol: ") and message in suspected.reason
             await n.until(lambda: "closed None" in n.log(1), "the worker was not disconnected")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_spare_cannot_send_the_replay_log_of_a_rank(node: Any) -> None:
     """The spare's log would overwrite worker 0's and reach the rank's next replacement."""
-    tell = 'ReplayLogStored(worker=worker_side.WORKER, rank=0, data=b"of worker %d" % worker_side.WORKER)'
+    upload = 'ReplayLogStored(worker=worker_side.WORKER, rank=0, data=b"of worker %d" % worker_side.WORKER)'
 
-    async def story() -> None:
-        async with node(LIE.format(lie=tell), world_size=1) as n:
+    async def scenario() -> None:
+        async with node(SEND.format(source=upload), world_size=1) as n:
             await n.start(0, 1)
             await n.announce(0, 0, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
             assert "worker 1 runs no rank but sent a message for rank 0" in suspected.reason
-            journals = n.agent._peers.journals
-            await n.until(lambda: journals.get(0) is not None, "the replay log of worker 0")
-            assert journals.get(0) == b"of worker 0"
+            replay_logs = n.agent._peers.replay_logs
+            await n.until(lambda: replay_logs.get(0) is not None, "the replay log of worker 0")
+            assert replay_logs.get(0) == b"of worker 0"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-PAGE = """
+CORRUPT_COUNTER = """
 import signal
 import worker_side
-c = worker_side.park()
+c = worker_side.connect_idle()
 c.receive()
-page = worker_side.page()
-page.generation, page.step = 0, 3
+segment = worker_side.segment()
+segment.generation, segment.step = 0, 3
 if worker_side.WORKER:
-    page._words[{word}] = {value}
+    segment._words[{word}] = {value}
 print("written", flush=True)
 signal.pause()
 """
 
 
 def test_invalid_counter_is_blamed_only_on_its_worker(node: Any) -> None:
-    async def story() -> None:
-        code = PAGE.format(word=shared_memory._WORD_PUBLISHED, value=(1 << 53) + 1)
+    async def scenario() -> None:
+        code = CORRUPT_COUNTER.format(word=shared_memory._WORD_PUBLISHED, value=(1 << 53) + 1)
         async with node(code, world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
@@ -100,16 +102,16 @@ def test_invalid_counter_is_blamed_only_on_its_worker(node: Any) -> None:
             assert suspected.reason.startswith("it breaks the protocol") and suspected.published == 0
             assert "published cannot be 9007199254740993" in suspected.reason
             await n.until(lambda: any(getattr(e, "steps", {}).get(0) == 3 for e in n.events), "progress")
-            told = [event for event in n.events if isinstance(event, NodeProgressed)]
-            assert all(doubt(event, world_size=2, newest=0) is None for event in told)
+            reported = [event for event in n.events if isinstance(event, NodeProgressed)]
+            assert all(doubt(event, world_size=2, newest=0) is None for event in reported)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_exit_is_reported_despite_corrupt_counters(node: Any) -> None:
-    async def story() -> None:
-        code = PAGE.format(
-            word=f"{shared_memory._WORD_STEP}] = page._words[{shared_memory._WORD_PHASE}", value=1 << 60
+    async def scenario() -> None:
+        code = CORRUPT_COUNTER.format(
+            word=f"{shared_memory._WORD_STEP}] = segment._words[{shared_memory._WORD_PHASE}", value=1 << 60
         )
         async with node(code, world_size=2) as n:
             await n.start(0, 1)
@@ -119,16 +121,16 @@ def test_exit_is_reported_despite_corrupt_counters(node: Any) -> None:
             exited = await n.event(WorkerExited, worker=1)
             assert (exited.status, exited.step, exited.phase) == (-signal.SIGKILL, 0, "unknown")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_valid_message_is_forwarded(node: Any) -> None:
-    async def story() -> None:
-        truth = 'FailureReported(worker=worker_side.WORKER, generation=0, reason="a peer is gone", step=3)'
-        async with node(LIE.format(lie=truth), world_size=2) as n:
+    async def scenario() -> None:
+        valid = 'FailureReported(worker=worker_side.WORKER, generation=0, reason="a peer is gone", step=3)'
+        async with node(SEND.format(source=valid), world_size=2) as n:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
             await n.event(FailureReported, worker=0, reason="a peer is gone")
             await n.event(FailureReported, worker=1, reason="a peer is gone")
 
-    asyncio.run(story())
+    asyncio.run(scenario())

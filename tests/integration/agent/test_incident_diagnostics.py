@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 IDLE = """
 import time, worker_side
-connection = worker_side.park()
+connection = worker_side.connect_idle()
 connection.receive()
 print("announced")
 time.sleep(120)
@@ -36,7 +36,7 @@ async def kill(node: Any, worker: int) -> None:
     await node.event(WorkerExited, worker=worker)
 
 
-async def evidence_folders(node: Any, incident: int, victim: int) -> dict[str, list[str]]:
+async def diagnostics_folders(node: Any, incident: int, victim: int) -> dict[str, list[str]]:
     about = {"incident": incident, "generation": 0, "victims": [victim]}
     await node.send(Ask(request=incident, what="evidence", about=about))
     return json.loads((await node.event(Answer, request=incident)).data)["folders"]
@@ -48,15 +48,15 @@ async def evidence_folders(node: Any, incident: int, victim: int) -> dict[str, l
 def test_each_incident_lists_its_own_victim(
     node: Any, monkeypatch: pytest.MonkeyPatch, write_delay_s: float
 ) -> None:
-    monkeypatch.setattr(incident_dump, "NOTE_DELAY_S", write_delay_s)
+    monkeypatch.setattr(incident_dump, "DEATH_DUMP_DELAY_S", write_delay_s)
 
     async def scenario() -> None:
         async with node(IDLE) as n:
             await start_ranks(n)
             await kill(n, 0)
             await kill(n, 1)
-            assert await evidence_folders(n, incident=1, victim=0) == {"0": ["evidence/worker-0-1"]}
-            assert await evidence_folders(n, incident=2, victim=1) == {"1": ["evidence/worker-1-1"]}
+            assert await diagnostics_folders(n, incident=1, victim=0) == {"0": ["evidence/worker-0-1"]}
+            assert await diagnostics_folders(n, incident=2, victim=1) == {"1": ["evidence/worker-1-1"]}
 
     asyncio.run(scenario())
 
@@ -65,7 +65,7 @@ def test_worker_that_resumed_during_a_controller_outage_is_not_reported(node: An
     async def scenario() -> None:
         async with node(IDLE, config={"controller_timeout_s": 60}) as n:
             await start_ranks(n)
-            port = await n.vanish()
+            port = await n.stop_controller()
             os.kill(n.pid(0), signal.SIGSTOP)
             await n.until((n.run_dir / "evidence/worker-0-1/summary.json").exists, "the suspicion")
             await asyncio.sleep(0.1)

@@ -1,0 +1,89 @@
+"""Finding state records and replay logs on other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.agent.peers import lookup
+from keepstep.wire.backup_frames import pack_record
+from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
+
+
+def test_lost_nodes_record_is_fetched_from_its_backup_node(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(0, 0, 1)
+        worker = await Caller.connect(nodes["c"].peers.address)  # of node b, rank 1
+        await worker.ask(pack_record(record(4, A, b"gate of 4"), b""))
+        await worker.ask(pack_record(record(5, B, b"gate of 5"), b"gate of 4"))
+        await nodes["b"].peers.close()
+        nodes.announce(1, 0, 2, lost="b")
+        found = await nodes["a"].fetch(2, "record", 1, B)
+        assert (found.data, found.detail) == (b"gate of 5", "gate of step 5, saved by worker 1 on c")
+        missing = await nodes["a"].fetch(2, "record", 1, "c" * 32)
+        assert missing.data is None and "stored steps are [4, 5] (no reply from b)" in missing.detail
+
+    run(tmp_path, scenario)
+
+
+def test_lookup_prefers_a_start_record_and_then_the_most_recent_worker(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(0, 0, 1)
+        nodes.announce(1, 0, 2)
+        nodes["a"].segment(1).write_record("gate", 4, A, b"segment gate, older worker")
+        worker = await Caller.connect(nodes["b"].peers.address, worker=2)
+        await worker.ask(pack_record(record(4, A, b"kept gate", generation=1), b""))
+        nodes.announce(2, 0, 3)
+        assert (await nodes["c"].fetch(3, "record", 1, A)).data == b"kept gate"
+        nodes["a"].segments[1].write_record("start", 4, A, b"segment start, older worker")
+        assert (await nodes["c"].fetch(3, "record", 1, A)).data == b"segment start, older worker"
+        assert (await nodes["a"].fetch(3, "record", 1, A)).data == b"segment start, older worker"
+
+    run(tmp_path, scenario)
+
+
+def test_lookup_stops_at_the_predecessors_final_record(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        with socket.socket() as unresponsive:  # accepts but never replies, like a stalled node
+            unresponsive.bind(("127.0.0.9", 0))
+            unresponsive.listen()
+            stalled = {"d": f"127.0.0.9:{unresponsive.getsockname()[1]}"}
+            nodes.announce(0, 0, 1)
+            nodes["b"].segment(1).write_record("gate", 4, A, b"segment")
+            nodes.announce(1, 0, 2, peers=stalled)
+            started_s = time.monotonic()
+            assert (await nodes["a"].fetch(2, "record", 1, A)).data == b"segment"
+            assert time.monotonic() - started_s < lookup.DEADLINE_S
+            missing = await nodes["a"].fetch(2, "record", 1, B)
+            assert missing.data is None and "no reply from d" in missing.detail
+
+    run(tmp_path, scenario)
+
+
+def test_replay_log_is_copied_to_each_new_backup_node(tmp_path: Path) -> None:
+    async def until(condition: Callable[[], bool]) -> None:
+        for _ in range(500):
+            if condition():
+                return
+            await asyncio.sleep(0.01)
+        raise AssertionError("the replay log did not arrive")
+
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(0, 0, 1, keepers={"a": "b", "b": "a"})
+        nodes["a"].peers.replay_logs.keep(0, b"log")
+        await until(lambda: nodes["b"].peers.replay_logs.get(0) == b"log")
+        assert nodes["c"].peers.replay_logs.get(0) is None
+        nodes.announce(1, 0, 2, keepers={"a": "c"})
+        await until(lambda: nodes["c"].peers.replay_logs.get(0) == b"log")
+        await nodes["a"].peers.close()
+        nodes.announce(2, 3, 2, lost="a", keepers={"b": "c", "c": "b"})
+        assert (await nodes["c"].fetch(3, "journal", 0)).data == b"log"
+        assert (await nodes["b"].fetch(3, "journal", 0)).data == b"log"
+        assert "on any node" in (await nodes["b"].fetch(3, "journal", 1)).detail
+        nodes.announce(3, 4, 5, lost="a", fresh=True)
+        assert (await nodes["b"].fetch(4, "journal", 0)).data is None
+
+    run(tmp_path, scenario)

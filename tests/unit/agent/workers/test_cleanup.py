@@ -1,0 +1,120 @@
+"""Removal of stale directories."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.agent.workers import cleanup
+from keepstep.trainer.data.loader_workers import keep_belongings
+
+
+@pytest.fixture
+def tmp_dirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Redirect the shared-memory and socket directories to a temporary one."""
+    monkeypatch.setattr(cleanup, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(cleanup, "SOCKETS", tmp_path)
+    return tmp_path
+
+
+def rewrite_owner(folder: Path, *, pid: int | None = None, namespace: str | None = None) -> None:
+    old_pid, started, old_namespace = (folder / "owner").read_text().split()
+    words = [str(pid or old_pid), started, namespace or old_namespace]
+    (folder / "owner").write_text(" ".join(words))
+
+
+def dead_pid() -> int:
+    child = subprocess.Popen([sys.executable, "-c", ""])
+    child.wait()
+    return child.pid
+
+
+def test_remove_stale_ignores_a_folder_that_vanishes_during_the_scan(
+    tmp_dirs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stale = cleanup.make_segment_dir("stale", "node0")
+    rewrite_owner(stale, pid=dead_pid())
+    other = tmp_dirs / "keepstep-other"
+    other.mkdir()
+    scandir = os.scandir
+
+    def remove_then_scan(path: Any) -> Any:
+        if str(path).rstrip("/") == str(other):
+            other.rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_then_scan)
+    assert cleanup.remove_stale() == [stale]
+    assert not other.exists()
+
+
+def test_loader_semaphores_are_removed_with_their_nodes_segments(tmp_dirs: Path) -> None:
+    """Python names a semaphore with the prefix from `keep_belongings` and eight random characters."""
+    segments = cleanup.make_segment_dir("job-1", "node0")
+    settings = multiprocessing.current_process()._config  # type: ignore[attr-defined]
+    before = dict(settings)
+    try:
+        keep_belongings("/tmp", str(segments / "worker-0"))
+        lock = multiprocessing.get_context("spawn").Lock()
+        name = lock._semlock.name  # type: ignore[attr-defined]
+    finally:
+        settings.clear()
+        settings.update(before)
+    own, others = tmp_dirs / f"sem.{name.removeprefix('/')}", tmp_dirs / "sem.keepstep-job-1-node0-2-abcdefgh"
+    own.touch()
+    others.touch()
+    cleanup.remove(segments)
+    assert not own.exists() and others.exists()
+
+
+def test_directories_are_removed_only_after_their_owner_exits(tmp_dirs: Path) -> None:
+    segments, socket = cleanup.make_segment_dir("job-1", "node0"), cleanup.make_socket_dir()
+    assert segments.stat().st_mode & 0o777 == socket.stat().st_mode & 0o777 == 0o700
+    assert cleanup.remove_stale() == []
+    rewrite_owner(segments, pid=dead_pid())
+    rewrite_owner(socket, pid=dead_pid())
+    assert cleanup.remove_stale() == [segments, socket]
+    assert list(tmp_dirs.iterdir()) == []
+
+
+def test_directory_owned_from_another_pid_namespace_is_kept(tmp_dirs: Path) -> None:
+    segments = cleanup.make_segment_dir("job-1", "node0")
+    rewrite_owner(segments, pid=dead_pid(), namespace="pid:[1]")
+    assert cleanup.remove_stale() == []
+
+
+def test_directory_with_an_empty_owner_file_is_kept(tmp_dirs: Path) -> None:
+    segments = cleanup.make_segment_dir("job-1", "node0")
+    (segments / "owner").write_text("")
+    assert cleanup.remove_stale() == []
+
+
+def test_reused_pid_is_not_mistaken_for_the_owner(tmp_dirs: Path) -> None:
+    segments = cleanup.make_segment_dir("job-1", "node0")
+    pid, started, namespace = (segments / "owner").read_text().split()
+    (segments / "owner").write_text(
+        f"{pid} {int(started) - 500} {namespace}"
+    )  # same PID, different start time
+    assert cleanup.remove_stale() == [segments]
+
+
+@pytest.mark.parametrize("job", ["", "a/b", "../x", ".hidden", "x" * 65])
+def test_invalid_job_name_is_rejected(tmp_dirs: Path, job: str) -> None:
+    with pytest.raises(ValueError, match="job name"):
+        cleanup.make_segment_dir(job, "node0")
+
+
+def test_two_nodes_on_one_machine_keep_separate_directories(tmp_dirs: Path) -> None:
+    first, second = (cleanup.make_segment_dir("job-1", name) for name in ("a", "b"))
+    with pytest.raises(ValueError, match="already has an agent for a on this machine"):
+        cleanup.make_segment_dir("job-1", "a")
+    cleanup.remove(first)
+    assert second.exists()
+    cleanup.remove(second)
+    assert list(tmp_dirs.iterdir()) == []
