@@ -81,8 +81,8 @@ class Agent:
         run_dir = config.run_dir.absolute()
         self._announcements = Announcements()
         self._console_router = ConsoleRouter(config, self._announcements)
-        self.questions = Questions()
-        Measuring(config.advertise, config.tls).answer(self.questions)
+        self.rpc_handlers = Questions()
+        Measuring(config.advertise, config.tls).answer(self.rpc_handlers)
         self._store = GenerationStore()
         self._workers = WorkerPool(
             node=config.node,
@@ -93,7 +93,7 @@ class Agent:
             cpus=config.cpus,
             tls=config.tls,
         )
-        self._diagnostics = IncidentDiagnostics(config, self._workers, self._announcements, self.questions)
+        self._diagnostics = IncidentDiagnostics(config, self._workers, self._announcements, self.rpc_handlers)
         self._controller = ControllerConnection(
             config.controller_url,
             self._hello,
@@ -108,7 +108,7 @@ class Agent:
             config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )
         self._follower = RaftFollower(config, self._controller.outage_s, self._controller.move)
-        self._follower.serve(self.questions, self._peers)
+        self._follower.serve(self.rpc_handlers, self._peers)
         self._worker_service = WorkerService(
             config.advertise,
             self._workers,
@@ -313,7 +313,7 @@ class Agent:
             case Probe():
                 self._peers.probe(action, self._controller.send)
             case Ask():
-                self._tasks.spawn(self.questions.serve(action, self._controller.send))
+                self._tasks.spawn(self.rpc_handlers.serve(action, self._controller.send))
             case AgentWelcome():
                 self._update_intervals(action.progress_s)
             case Stop():

@@ -4,7 +4,7 @@ The handshake follows the three-pass mutual authentication of ISO/IEC 9798-4:
 
 1. The listener sends a banner with a fresh nonce.
 2. The caller sends an HMAC (keyed by the token) over the banner, its own nonce and its hello, followed by
-that nonce and the hello. The hello is parsed only if the HMAC is valid.
+   that nonce and the hello. The hello is parsed only if the HMAC is valid.
 3. The listener sends an HMAC over all of the above and its reply, followed by the reply.
 
 An attacker learns nothing that lets it impersonate either side. A relay is detected through the address in

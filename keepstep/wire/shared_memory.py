@@ -133,9 +133,8 @@ class Page:
             head = struct.pack("=QQ", worker, record_bytes)
             os.pwrite(descriptor, head, 8 * _WORD_WORKER)
             os.pwrite(descriptor, struct.pack("=Q", _NO_EXIT), 8 * _WORD_EXIT)
-            os.pwrite(
-                descriptor, struct.pack("=Q", _MAGIC), 8 * _WORD_MAGIC
-            )  # written last: marks the file as valid
+            # Written last: marks the file as valid.
+            os.pwrite(descriptor, struct.pack("=Q", _MAGIC), 8 * _WORD_MAGIC)
             return cls(path, descriptor, size)
         except BaseException:
             os.close(descriptor)
@@ -241,9 +240,8 @@ class Page:
     def enter(self, phase: Phase) -> None:
         """Enter a phase and record the current time."""
         words = self._words
-        words[_WORD_SINCE] = (
-            time.monotonic_ns()
-        )  # written first, so that a reader never sees a new phase with an old time
+        # Written first, so that a reader never sees a new phase with an old time.
+        words[_WORD_SINCE] = time.monotonic_ns()
         words[_WORD_PHASE] = phase
 
     def count_step(self, spent_ns: int, computed_ns: int) -> None:

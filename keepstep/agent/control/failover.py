@@ -60,14 +60,13 @@ class RaftFollower:
         # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
         self._stale = False  # whether the state file is out of date
-        self._settings: dict[
-            str, Any
-        ] = {}  # kit (failover state), addresses and after_s from the latest request
+        # kit (failover state), addresses and after_s from the latest request
+        self._settings: dict[str, Any] = {}
         self.latest_move: ControllerMoved | None = None
 
-    def serve(self, questions: Questions, peers: Peers) -> None:
+    def serve(self, rpc_handlers: Questions, peers: Peers) -> None:
         """Register the handlers for requests from the controller and from other nodes."""
-        questions.add("keep_ledger", self.keep)
+        rpc_handlers.add("keep_ledger", self.keep)
         peers.on_failover_message = self.answer
 
     # ---- ledger replica ----

@@ -98,7 +98,7 @@ class IncidentDiagnostics:
         config: AgentConfig,
         workers: WorkerPool,
         announcements: Announcements,
-        questions: Questions,
+        rpc_handlers: Questions,
     ) -> None:
         node, run_dir = config.node, config.run_dir.absolute()
         self.redactor = Redactor(config.token)
@@ -117,13 +117,13 @@ class IncidentDiagnostics:
         self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
         self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without diagnostics files yet
         self._incident_of: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
-        questions.add("evidence", self._collect)
-        questions.add("evidence-files", self._files)
-        questions.add("logs", self._logs)
-        questions.add("last-lines", self._last_lines)
-        questions.add("stands", self._rank_states)
-        questions.add("loop-exits", self._loop_exits)
-        questions.add("waited-for", self._mark_waited_for)
+        rpc_handlers.add("evidence", self._collect)
+        rpc_handlers.add("evidence-files", self._files)
+        rpc_handlers.add("logs", self._logs)
+        rpc_handlers.add("last-lines", self._last_lines)
+        rpc_handlers.add("stands", self._rank_states)
+        rpc_handlers.add("loop-exits", self._loop_exits)
+        rpc_handlers.add("waited-for", self._mark_waited_for)
 
     def announced(self, announce: Announce) -> None:
         """Snapshot the ranks and mark the log offsets before the workers receive a new generation."""

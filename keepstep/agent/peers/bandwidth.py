@@ -43,11 +43,11 @@ class Measuring:
         self._open = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def answer(self, questions: Questions) -> None:
+    def answer(self, rpc_handlers: Questions) -> None:
         """Register the RPC handlers."""
-        questions.add("link.listen", self._listen)
-        questions.add("link.send", self._send)
-        questions.add("clock", self._clock)
+        rpc_handlers.add("link.listen", self._listen)
+        rpc_handlers.add("link.send", self._send)
+        rpc_handlers.add("clock", self._clock)
 
     async def _clock(self, about: Mapping[str, Any]) -> bytes:
         return json.dumps({"ns": time.time_ns()}).encode()

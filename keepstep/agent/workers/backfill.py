@@ -24,7 +24,7 @@ from typing import Any
 
 from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import procfs
-from keepstep.agent.workers.environment import fill_environment
+from keepstep.agent.workers.environment import backfill_environment
 from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
@@ -168,7 +168,7 @@ class BackfillRunner:
             self._guardian, self._guarded = Guardian(self._segments), True
         self._ended.pop(action.fill, None)
         mark = str(self._segments / f"{action.fill}-{action.run}")
-        environment = fill_environment(action, mark=mark)
+        environment = backfill_environment(action, mark=mark)
         try:
             output = self._open_log(action.fill)
             try:

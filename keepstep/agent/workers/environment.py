@@ -150,7 +150,7 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
     return env
 
 
-def fill_environment(
+def backfill_environment(
     action: StartBackfill, *, mark: str, base: Mapping[str, str] | None = None
 ) -> dict[str, str]:
     """Return a backfill job's environment: the agent's own without the job's secrets, plus the slot.

@@ -45,7 +45,7 @@ class Process:
         self._group_deadline_s = 0.0
         self._child = child
         self._forked_by = forked_by
-        self._group_ends_with_it = group_ends_with_it
+        self._kill_group_on_exit = group_ends_with_it
         self._on_exit = on_exit
         self._ended = asyncio.Event()
         self._pidfd = -1
@@ -217,16 +217,15 @@ class Process:
             return
         # Kill the group first. DataLoader workers hold the dead process's sockets open, hiding its exit from
         # peers.
-        if self._group_ends_with_it:
+        if self._kill_group_on_exit:
             self.kill()
         if self._child is not None:
             result = os.waitid(os.P_PIDFD, self._pidfd, os.WEXITED)
             if result is None:  # not possible without WNOHANG; the loop will call again
                 return
             self.status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
-            self._child.returncode = (
-                self.status
-            )  # already reaped, so subprocess must not wait for this PID again
+            # Already reaped, so subprocess must not wait for this PID again.
+            self._child.returncode = self.status
         elif self._forked_by is not None:
             # The fork server keeps the process as a zombie until its status has been read.
             found = procfs.stat(self.pid)

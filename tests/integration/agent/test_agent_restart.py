@@ -124,7 +124,7 @@ def test_restarted_agent_adopts_live_workers_and_reads_dead_ones(node: Any, tmp_
             assert set(pids) == {8, 9, 10, 11}
             await n.announce(0, 7, 8, 9, 10, fresh=True)  # worker 10 runs rank 3
             await n.until(
-                lambda: '"players": [[0' in (b.segment_dir / "state not saved").read_text(), "not kept"
+                lambda: '"players": [[0' in (b.segment_dir / "state.json").read_text(), "state not saved"
             )
 
             b.kill()

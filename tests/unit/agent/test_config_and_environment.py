@@ -11,8 +11,8 @@ import pytest
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers.environment import (
     WorkerPlacement,
+    backfill_environment,
     command_line,
-    fill_environment,
     forkserver_environment,
     worker_environment,
 )
@@ -103,4 +103,4 @@ def test_all_workers_get_the_same_hash_seed(monkeypatch: pytest.MonkeyPatch, tmp
 )
 def test_backfill_job_sees_only_its_slots_gpu(setting: dict[str, str], seen: str) -> None:
     start = StartBackfill(fill=1, run=1, node="n", slot=1, command=("x",), directory="/")
-    assert fill_environment(start, mark="m", base=setting)["CUDA_VISIBLE_DEVICES"] == seen
+    assert backfill_environment(start, mark="m", base=setting)["CUDA_VISIBLE_DEVICES"] == seen

@@ -13,7 +13,7 @@ import pytest
 
 from keepstep.errors import WireError
 from keepstep.trainer.distributed import fake_collectives
-from keepstep.wire import flight_recorder as rings
+from keepstep.wire import flight_recorder
 from keepstep.wire.flight_recorder import CODES, KEPT_CALLS, MAX_GROUPS, Ring, group_label, read, waited_ns
 
 
@@ -159,7 +159,7 @@ def test_file_in_another_format_is_rejected(tmp_path: Path) -> None:
 
 
 def test_corrupt_snapshot_is_read_without_error() -> None:
-    garbage = os.urandom(2 * rings._SECTION_BYTES + 4096)
+    garbage = os.urandom(2 * flight_recorder._SECTION_BYTES + 4096)
     read(garbage)
     waited_ns(garbage, time.monotonic_ns())
     assert read(b"") == []
