@@ -1,6 +1,6 @@
-"""What Prometheus reads of one node: its workers' pages and processes, looked at when it is asked for.
+"""Prometheus metrics for one node, read from the workers' shared memory and /proc on each scrape.
 
-Series name living workers only, so their number is bounded by the node's slots. Names and units: docs/metrics.md.
+Only live workers have series, so their number is bounded by the node's slots.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from keepstep.agent.metrics_listener import MetricsListener
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import Announcements
-from keepstep.agent.workers.pool import Worker, Workers
+from keepstep.agent.workers.pool import Worker, WorkerPool
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -29,13 +29,13 @@ WORKER = ["worker", "rank"]
 
 
 class NodeMetrics:
-    """The text of an agent's /metrics."""
+    """Produces the agent's /metrics response."""
 
     def __init__(
         self,
         node: str,
         slots: int,
-        workers: Workers,
+        workers: WorkerPool,
         announcements: Announcements,
         controller: ControllerConnection,
     ) -> None:
@@ -44,42 +44,44 @@ class NodeMetrics:
         self._announcements = announcements
         self._controller = controller
         self._registry = CollectorRegistry()
-        self._registry.register(_Collected(self.families))
+        self._registry.register(_FunctionCollector(self.families))
 
     def text(self) -> bytes:
-        """The exposition, as Prometheus reads it."""
+        """Return the metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def families(self) -> Iterator[Metric]:
-        """Every metric of the agent."""
+        """Yield all of the agent's metrics."""
         info = GaugeMetricFamily(
-            "keepstep_agent_info", "Always 1; the labels tell the node.", labels=["node", "version"]
+            "keepstep_agent_info",
+            "Always 1. The labels identify the node and version.",
+            labels=["node", "version"],
         )
         info.add_metric([self._node, __version__], 1)
         yield info
         lost_s = self._controller.lost_since_s
-        away_s = 0.0 if lost_s is None else time.monotonic() - lost_s
+        outage_s = 0.0 if lost_s is None else time.monotonic() - lost_s
         yield GaugeMetricFamily(
             "keepstep_agent_controller_away_seconds",
-            "How long the controller has been out of reach; 0 while it is connected.",
-            away_s,
+            "How long the controller has been unreachable; 0 while connected.",
+            outage_s,
         )
-        yield GaugeMetricFamily("keepstep_agent_slots", "Places for workers on this node.", self._slots)
+        yield GaugeMetricFamily("keepstep_agent_slots", "Worker slots on this node.", self._slots)
         living = self._workers.living()
-        yield GaugeMetricFamily("keepstep_agent_workers", "Living workers of this node.", len(living))
-        yield from self._of_pages(living)
-        yield from self._of_processes(living)
+        yield GaugeMetricFamily("keepstep_agent_workers", "Live workers on this node.", len(living))
+        yield from self._segment_metrics(living)
+        yield from self._process_metrics(living)
 
     def _labels(self, worker: Worker) -> list[str]:
         rank = self._announcements.rank_of(worker.number)
         return [str(worker.number), "" if rank is None else str(rank)]
 
-    def _of_pages(self, living: list[Worker]) -> Iterator[Metric]:
+    def _segment_metrics(self, living: list[Worker]) -> Iterator[Metric]:
         steps = GaugeMetricFamily(
-            "keepstep_worker_step", "Steps that the worker's state holds.", labels=WORKER
+            "keepstep_worker_step", "Steps that the worker has committed.", labels=WORKER
         )
         generation = GaugeMetricFamily(
-            "keepstep_worker_generation", "The generation that the worker lives in.", labels=WORKER
+            "keepstep_worker_generation", "The worker's current generation.", labels=WORKER
         )
         collectives = CounterMetricFamily(
             "keepstep_worker_collectives", "Collectives that the worker has entered.", labels=WORKER
@@ -94,56 +96,57 @@ class NodeMetrics:
         )
         gate_s = SummaryMetricFamily(
             "keepstep_worker_gate_seconds",
-            "Time in gates that passed: writing the record, and waiting for the slowest rank.",
+            "Time in successful commit barriers, spent saving per-rank state and waiting for the "
+            "slowest rank.",
             labels=WORKER,
         )
         record = GaugeMetricFamily(
-            "keepstep_worker_record_bytes", "Size of the worker's newest record.", labels=WORKER
+            "keepstep_worker_record_bytes", "Size of the worker's latest state record.", labels=WORKER
         )
         for worker in living:
-            labels, page = self._labels(worker), worker.page
-            sums = page.sums()
-            steps.add_metric(labels, page.step)
-            generation.add_metric(labels, page.generation)
-            collectives.add_metric(labels, page.collectives)
-            lasted_s = max(0.0, (time.monotonic_ns() - page.phase_since_ns) / 1e9)
-            phase.add_metric([*labels, phase_name(page).lower()], lasted_s)
+            labels, segment = self._labels(worker), worker.segment
+            sums = segment.sums()
+            steps.add_metric(labels, segment.step)
+            generation.add_metric(labels, segment.generation)
+            collectives.add_metric(labels, segment.collectives)
+            lasted_s = max(0.0, (time.monotonic_ns() - segment.phase_since_ns) / 1e9)
+            phase.add_metric([*labels, phase_name(segment).lower()], lasted_s)
             step_s.add_metric(labels, count_value=sums.steps, sum_value=sums.steps_s)
             gate_s.add_metric(labels, count_value=sums.gates, sum_value=sums.gates_s)
             record.add_metric(labels, sums.record_bytes)
         yield from (steps, generation, collectives, phase, step_s, gate_s, record)
 
-    def _of_processes(self, living: list[Worker]) -> Iterator[Metric]:
+    def _process_metrics(self, living: list[Worker]) -> Iterator[Metric]:
         cpu = CounterMetricFamily(
-            "keepstep_worker_cpu_seconds", "Processor time of the worker's process.", labels=WORKER
+            "keepstep_worker_cpu_seconds", "CPU time of the worker's process.", labels=WORKER
         )
         memory = GaugeMetricFamily(
-            "keepstep_worker_resident_bytes", "Memory that the worker's process holds.", labels=WORKER
+            "keepstep_worker_resident_bytes", "Resident memory of the worker's process.", labels=WORKER
         )
         for worker in living:
             pid = worker.pid
             found, statm = procfs.stat(pid), procfs.read(pid, "statm", 256)
             if found is None or not statm:
-                continue  # it ended meanwhile
+                continue  # the process has just exited
             labels = self._labels(worker)
             cpu.add_metric(labels, found.cpu_ticks / _TICKS_PER_S)
             memory.add_metric(labels, int(statm.split()[1]) * _PAGE_BYTES)
         yield from (cpu, memory)
 
 
-def metrics_of(
+def create_metrics_listener(
     config: AgentConfig,
-    workers: Workers,
+    workers: WorkerPool,
     announcements: Announcements,
     controller: ControllerConnection,
 ) -> MetricsListener:
-    """The listener that the agent's configuration asks for; it stays closed where none is asked for."""
+    """Create the metrics listener. It opens no port unless one is configured."""
     metrics = NodeMetrics(config.node, config.slots, workers, announcements, controller)
     return MetricsListener(config.metrics, config.token, metrics.text, CONTENT_TYPE)
 
 
-class _Collected(Collector):
-    """prometheus-client's way to ask for families at each scrape."""
+class _FunctionCollector(Collector):
+    """Adapts a function to prometheus-client's collector interface."""
 
     def __init__(self, families: Callable[[], Iterator[Metric]]) -> None:
         self._families = families
@@ -152,5 +155,5 @@ class _Collected(Collector):
         yield from self._families()
 
     def describe(self) -> Iterator[Metric]:
-        """Nothing to check at registration: there may be no worker yet."""
+        """Yield nothing, so that registration does not collect before any worker exists."""
         yield from ()

@@ -1,7 +1,7 @@
-"""The last lines of this node's logs, few enough to be kept elsewhere when the node is gone.
+"""The last lines of this node's logs, small enough to store elsewhere in case the node is lost.
 
-Of the workers that played a rank, and of those that failed before they had one. Secrets are taken out, as from
-evidence: these lines leave the node unasked.
+They cover workers that ran a rank or failed before getting one. Secrets are redacted because these lines
+leave the node automatically.
 """
 
 from __future__ import annotations
@@ -16,24 +16,26 @@ from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
 
-MOST_WORKERS = 32  # the newest
-MOST_LINES = 200  # of each stream
-MOST_BYTES = 16 << 10
-MOST_BATCHES = 8
-_LINE_END = re.compile(rb"[\r\n]")  # a progress bar draws for hours without a newline
+MAX_WORKERS = 32  # the most recent ones
+MAX_LINES = 200  # per stream
+MAX_BYTES = 16 << 10
+MAX_BATCHES = 8
+_LINE_END = re.compile(rb"[\r\n]")  # a progress bar can go hours without a newline
 
 
 def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
-    """By time; empty when no worker of this node has anything to tell."""
-    found = [number for number in workers_with_logs(run_dir) if _tells(read_roles(run_dir, number), node)]
-    workers = found[-MOST_WORKERS:]
+    """Return the last lines of this node's workers in time order."""
+    found = [
+        number for number in workers_with_logs(run_dir) if _is_relevant(read_roles(run_dir, number), node)
+    ]
+    workers = found[-MAX_WORKERS:]
     cursors = {
-        f"{worker}.{stream}": _begin(log_path(run_dir, worker, stream))
+        f"{worker}.{stream}": _tail_offset(log_path(run_dir, worker, stream))
         for worker in workers
         for stream in STREAMS
     }
     lines: list[Line] = []
-    for _ in range(MOST_BATCHES if workers else 0):  # a worker may write faster than it is read
+    for _ in range(MAX_BATCHES if workers else 0):  # a worker may write faster than it is read
         batch = read_batch(run_dir, Query(), cursors, workers)
         lines += [replace(line, text=redactor.clean_text(line.text)) for line in batch.lines]
         cursors = batch.cursors
@@ -42,21 +44,21 @@ def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
     return lines
 
 
-def _tells(roles: Sequence[Role], node: str) -> bool:
-    """Whether a worker of this node had a rank, or ended otherwise than well."""
+def _is_relevant(roles: Sequence[Role], node: str) -> bool:
+    """Return whether a worker ran on this node and either had a rank or exited abnormally."""
     return any(role.node == node for role in roles) and any(
         role.rank is not None if role.event == "plays" else role.how not in ("", "exit code 0")
         for role in roles
     )
 
 
-def _begin(path: Path) -> int:
-    """Where the last lines begin. One whose beginning is cut stays away: it may begin with half a secret."""
+def _tail_offset(path: Path) -> int:
+    """Return the offset of the last lines, skipping a truncated line that could expose part of a secret."""
     try:
         with path.open("rb") as file:
-            begin = max(0, file.seek(0, os.SEEK_END) - MOST_BYTES)
+            begin = max(0, file.seek(0, os.SEEK_END) - MAX_BYTES)
             file.seek(begin)
-            data = file.read(MOST_BYTES)
+            data = file.read(MAX_BYTES)
     except OSError:
         return 0
     if begin:
@@ -64,4 +66,4 @@ def _begin(path: Path) -> int:
         cut = first.end() if first else len(data)
         begin, data = begin + cut, data[cut:]
     ends = [found.end() for found in re.finditer(rb"\n", data)]
-    return begin + (ends[-MOST_LINES - 1] if len(ends) > MOST_LINES else 0)
+    return begin + (ends[-MAX_LINES - 1] if len(ends) > MAX_LINES else 0)

@@ -1,9 +1,9 @@
-"""How fast this node reaches another one: a listener for one connection, and the sender to it.
+"""Measures latency and bandwidth between two nodes.
 
-The controller brings the two together: it asks one agent to listen ("link.listen", with a secret of its own for
-this one measurement) and another to send ("link.send"). Both end within seconds, whatever the other does. The
-port is any free one, as the ports of the ranks' own groups are. Where the job speaks TLS the measurement does, too:
-it then tells how fast a state can be copied.
+The controller asks one agent to listen ("link.listen", with a one-time secret) and another to send
+("link.send"). Each side times out within seconds on its own. The listener uses an ephemeral port, like the
+ranks' process groups. If the job uses TLS, so does the measurement, which then reflects the speed of a state
+transfer.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ MAX_LISTENERS = 4
 PINGS = 16
 SECRET_BYTES = 32
 _CHUNK = bytes(1 << 18)
-_LAST = b"."  # after zeros only: TLS, unlike TCP, knows no end of one direction
+_LAST = b"."  # ends the zero bytes, since TLS has no half-close
 _COUNT = struct.Struct("<Q")
 
 
 class Measuring:
-    """Answers the questions of measurement for one node. `advertise`: the address that it listens on."""
+    """Serves one node's measurement RPCs. `advertise` is the address to listen on."""
 
     def __init__(self, advertise: str, tls: TlsFiles | None = None) -> None:
         self._advertise = advertise
@@ -43,11 +43,11 @@ class Measuring:
         self._open = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def answer(self, questions: Questions) -> None:
-        """Offer the answers."""
-        questions.add("link.listen", self._listen)
-        questions.add("link.send", self._send)
-        questions.add("clock", self._clock)
+    def answer(self, rpc_handlers: Questions) -> None:
+        """Register the RPC handlers."""
+        rpc_handlers.add("link.listen", self._listen)
+        rpc_handlers.add("link.send", self._send)
+        rpc_handlers.add("clock", self._clock)
 
     async def _clock(self, about: Mapping[str, Any]) -> bytes:
         return json.dumps({"ns": time.time_ns()}).encode()
@@ -57,7 +57,7 @@ class Measuring:
         if len(secret) != SECRET_BYTES:
             raise UsageError(f"the secret has {len(secret)} bytes, not {SECRET_BYTES}")
         if self._open >= MAX_LISTENERS:
-            raise UsageError("this node is being measured already")
+            raise UsageError("this node is already being measured")
         family = socket.AF_INET6 if ":" in self._advertise else socket.AF_INET
         listener = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -84,12 +84,12 @@ class Measuring:
     async def _send(self, about: Mapping[str, Any]) -> bytes:
         count = min(int(about["bytes"]), MAX_BYTES)
         seconds = min(float(about["seconds"]), MAX_SECONDS)
-        place, secret = (str(about["host"]), int(about["port"])), bytes.fromhex(about["secret"])
-        return json.dumps(await asyncio.to_thread(_send, place, secret, count, seconds, self._tls)).encode()
+        address, secret = (str(about["host"]), int(about["port"])), bytes.fromhex(about["secret"])
+        return json.dumps(await asyncio.to_thread(_send, address, secret, count, seconds, self._tls)).encode()
 
 
 def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: TlsFiles | None) -> None:
-    """Serve the first connection that knows the secret; strangers are hung up on."""
+    """Serve the first connection that presents the secret, and close all others."""
     context = None if tls is None else tls.server()
     while (left_s := deadline_s - time.monotonic()) > 0:
         listener.settimeout(left_s)
@@ -103,10 +103,10 @@ def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: Tls
 
 def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> bool:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if not hmac.compare_digest(_exactly(connection, SECRET_BYTES), secret):
+    if not hmac.compare_digest(_recv_exactly(connection, SECRET_BYTES), secret):
         return False
     for _ in range(PINGS):
-        connection.sendall(_exactly(connection, 1))
+        connection.sendall(_recv_exactly(connection, 1))
     count, buffer = 0, bytearray(1 << 20)
     while time.monotonic() < deadline_s and (length := connection.recv_into(buffer)):
         count += length
@@ -117,10 +117,10 @@ def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> b
 
 
 def _send(
-    place: tuple[str, int], secret: bytes, most: int, seconds: float, tls: TlsFiles | None
+    address: tuple[str, int], secret: bytes, max_bytes: int, seconds: float, tls: TlsFiles | None
 ) -> dict[str, float]:
-    """Latency as the fastest of PINGS round trips, halved by nobody; throughput until the last byte is confirmed."""
-    plain = socket.create_connection(place, CONNECT_TIMEOUT_S)
+    """Measure the fastest of PINGS full round trips, then the throughput until the last byte is confirmed."""
+    plain = socket.create_connection(address, CONNECT_TIMEOUT_S)
     with plain if tls is None else tls.client().wrap_socket(plain) as connection:
         connection.settimeout(seconds + CONNECT_TIMEOUT_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -129,25 +129,25 @@ def _send(
         for _ in range(PINGS):
             sent_s = time.perf_counter()
             connection.sendall(b".")
-            _exactly(connection, 1)
+            _recv_exactly(connection, 1)
             latency_s = min(latency_s, time.perf_counter() - sent_s)
         started_s, count = time.perf_counter(), 0
-        while count < most and time.perf_counter() - started_s < seconds:
-            connection.sendall(_CHUNK[: most - count])
-            count += min(len(_CHUNK), most - count)
+        while count < max_bytes and time.perf_counter() - started_s < seconds:
+            connection.sendall(_CHUNK[: max_bytes - count])
+            count += min(len(_CHUNK), max_bytes - count)
         connection.sendall(_LAST)
-        (arrived,) = _COUNT.unpack(_exactly(connection, _COUNT.size))
+        (arrived,) = _COUNT.unpack(_recv_exactly(connection, _COUNT.size))
         took_s = time.perf_counter() - started_s
         if arrived != count + len(_LAST):
-            raise UsageError(f"of {count + len(_LAST)} bytes {arrived} arrived")
+            raise UsageError(f"sent {count + len(_LAST)} bytes but {arrived} arrived")
         return {"bytes": count, "seconds": took_s, "latency_s": latency_s}
 
 
-def _exactly(connection: socket.socket, count: int) -> bytes:
+def _recv_exactly(connection: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
         part = connection.recv(count - len(data))
         if not part:
-            raise ConnectionError("the other side hung up")
+            raise ConnectionError("the peer closed the connection")
         data += part
     return data

@@ -1,6 +1,6 @@
-"""What a worker's page says, read with doubt: only the worker writes it, and it may write anything.
+"""Validated reads of a worker's shared-memory counters, which a faulty worker can set to anything.
 
-A number that cannot be true is not passed on: the controller would refuse the report, and this node's agent with it.
+Impossible values are not forwarded, because the controller would reject the report and disconnect the agent.
 """
 
 from __future__ import annotations
@@ -10,29 +10,29 @@ from keepstep.core.job.validation import MOST_STEPS, doubt
 from keepstep.wire.shared_memory import Page
 
 
-def phase_name(page: Page) -> str:
-    """The page's phase by name; a number that this version does not know is "unknown"."""
+def phase_name(segment: Page) -> str:
+    """Return the name of the worker's phase, or "unknown" for an invalid value."""
     try:
-        return page.phase.name
+        return segment.phase.name
     except ValueError:
         return "unknown"
 
 
-def step_of(page: Page) -> int | None:
-    """Committed steps; None when there cannot be so many."""
-    step = page.step
+def step_of(segment: Page) -> int | None:
+    """Return the number of committed steps, or None if it is implausible."""
+    step = segment.step
     return step if step <= MOST_STEPS else None
 
 
-def published_of(page: Page) -> int:
-    """The newest step that all ranks are known to hold, 0 when there cannot be such a step."""
-    published = page.published
+def published_of(segment: Page) -> int:
+    """Return the latest step that all ranks are known to hold, or 0 if it is implausible."""
+    published = segment.published
     return published if published <= MOST_STEPS else 0
 
 
-def lie_of(page: Page) -> str:
-    """What cannot be true of its counters, in words; "" when all of it can."""
-    claim = FailureReported(
-        worker=page.worker, generation=0, reason="", step=page.step, published=page.published
+def validation_error(segment: Page) -> str:
+    """Return why the counters are invalid, or "" if they are valid."""
+    report = FailureReported(
+        worker=segment.worker, generation=0, reason="", step=segment.step, published=segment.published
     )
-    return doubt(claim, world_size=0, newest=None) or ""
+    return doubt(report, world_size=0, newest=None) or ""

@@ -1,7 +1,7 @@
-"""What a stand-alone agent leaves written down, so that its successor can take over its workers.
+"""The state file that lets a restarted standalone agent adopt its workers.
 
-One small file in the folder of the pages, replaced by a rename each time; and a lock on that folder, held
-for as long as an agent lives, so that no two ever look after the same workers. It decides nothing.
+The file is in the segment directory and is replaced atomically. Each agent holds a lock on that directory
+while it runs, so two agents never manage the same workers.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RememberedWorker:
-    """One worker as the state file has it. `alive`: as far as the agent knew."""
+class SavedWorker:
+    """A worker's entry in the state file. `alive` is its last known state."""
 
     number: int
     slot: int
@@ -47,24 +47,24 @@ class RememberedWorker:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Remembered:
-    """What an earlier agent of this node knew. `lock`: the folder's, ours now."""
+class SavedState:
+    """The state saved by this node's previous agent. `lock` is the directory lock, now held by this process."""
 
-    page_dir: Path
+    segment_dir: Path
     socket: Path
     lock: int
     spec: JobSpec
-    workers: tuple[RememberedWorker, ...]
+    workers: tuple[SavedWorker, ...]
     announcements: dict[str, Any]
     peer: str
 
 
-class Memory:
-    """Keeps the state file up to date. `describe()`: workers, announcements, and the peers' address."""
+class StateFile:
+    """Writes the state file. `describe()` returns the workers, the membership and the peer address."""
 
     def __init__(
         self,
-        page_dir: Path,
+        segment_dir: Path,
         *,
         node: str,
         run_dir: Path,
@@ -73,7 +73,7 @@ class Memory:
         socket: Path,
         describe: Callable[[], dict[str, Any]],
     ) -> None:
-        self._file = page_dir / STATE_FILE
+        self._file = segment_dir / STATE_FILE
         self._fixed = {
             "format": FORMAT_VERSION,
             "protocol": PROTOCOL_VERSION,
@@ -83,43 +83,46 @@ class Memory:
         }
         self._describe = describe
         self._due = False
-        self._concluded = False
+        self._stopped = False
         self._failing = False
 
-    def soon(self) -> None:
-        """Write it when the loop has done what it is at: first the news, then the bookkeeping."""
+    def write_soon(self) -> None:
+        """Schedule a write for the next event loop iteration, so that it does not delay the current message."""
         if not self._due:
             self._due = True
-            asyncio.get_running_loop().call_soon(self.now)
+            asyncio.get_running_loop().call_soon(self.write_now)
 
-    def conclude(self) -> None:
-        """The agent leaves its workers to the next one: what is due now is the last word."""
+    def stop_saving(self) -> None:
+        """Flush a scheduled write and ignore all later ones."""
         if self._due:
-            self.now()
-        self._concluded = True
+            self.write_now()
+        self._stopped = True
 
-    def now(self) -> None:
-        """Write it. A full shared memory costs the adoption, not the training: said once."""
-        if self._concluded:
+    def write_now(self) -> None:
+        """Write the file. A failure, such as full shared memory, prevents only adoption and is logged once."""
+        if self._stopped:
             return
         self._due = False
-        draft = self._file.with_suffix(".new")
+        temporary = self._file.with_suffix(".new")
         text = json.dumps({**self._fixed, **self._describe()})
         try:
-            with open(draft, "w", opener=_private) as file:
+            with open(temporary, "w", opener=_private) as file:
                 file.write(text)
-            draft.rename(self._file)
+            temporary.rename(self._file)
         except OSError as error:
             if not self._failing:
-                log.error("should this agent die, its successor will not know its workers: %s", error)
+                log.error(
+                    "cannot save the agent's state, so its workers cannot be adopted after a restart: %s",
+                    error,
+                )
             self._failing = True
         else:
             self._failing = False
 
 
-def lock(page_dir: Path) -> int | None:
-    """Take the folder's lock until this process ends; None while another agent holds it. Raises OSError."""
-    descriptor = os.open(page_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def lock(segment_dir: Path) -> int | None:
+    """Lock the directory and return the descriptor, or None if another agent holds it. Raises OSError."""
+    descriptor = os.open(segment_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -128,10 +131,11 @@ def lock(page_dir: Path) -> int | None:
     return descriptor
 
 
-def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
-    """What the dead agent of this node and run has left, if any.
+def load_state(node: str, run_dir: Path, token: str) -> SavedState | None:
+    """Load the state of the previous agent for this node and run, if any.
 
-    Raises UsageError when it still lives, or when its workers do and speak another protocol.
+    Raises UsageError if that agent is still running, or if its workers are running with another protocol
+    version.
     """
     wanted = _identity(node, run_dir, token)
     for file in cleanup.SHARED_MEMORY.glob(f"{cleanup.PREFIX}*/{glob.escape(node)}/{STATE_FILE}"):
@@ -143,20 +147,20 @@ def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
         try:
             descriptor = lock(file.parent)
         except OSError:
-            continue  # removed this very moment
+            continue  # the directory was just removed
         if descriptor is None:
             owner = (file.parent / cleanup.OWNER).read_text().split()[0]
-            raise UsageError(f"the agent of {node} for this run is running already (process {owner})")
-        if (spoken := raw.get("protocol")) != PROTOCOL_VERSION and cleanup.users_of(file.parent):
+            raise UsageError(f"the agent of {node} for this run is already running (process {owner})")
+        if (protocol := raw.get("protocol")) != PROTOCOL_VERSION and cleanup.users_of(file.parent):
             os.close(descriptor)
             raise UsageError(
-                f"the workers of this run on {node} speak protocol {spoken}, this agent {PROTOCOL_VERSION}: "
-                "they are left running, start an agent of their version"
+                f"the workers of this run on {node} use protocol {protocol}, but this agent uses "
+                f"{PROTOCOL_VERSION}: they are left running, start an agent of their version"
             )
         try:
-            found = _remembered(file, descriptor)
+            found = _parse(file, descriptor)
         except (ValueError, KeyError, TypeError, AttributeError, WireError) as error:
-            log.error("%s cannot be read, the workers of this node are not adopted: %s", file, error)
+            log.error("cannot read %s, so this node's workers are not adopted: %s", file, error)
             os.close(descriptor)
             continue
         if found is not None:
@@ -166,34 +170,34 @@ def recall(node: str, run_dir: Path, token: str) -> Remembered | None:
 
 
 def _identity(node: str, run_dir: Path, token: str) -> dict[str, str]:
-    # Only a digest: the token itself lies in one file only.
+    # Store only a digest, so that the token itself stays in a single file.
     return {"node": node, "run_dir": str(run_dir), "token": hashlib.sha256(token.encode()).hexdigest()}
 
 
 def _read(file: Path) -> dict[str, Any] | None:
     with contextlib.suppress(OSError, ValueError):
-        if cleanup.is_mine(file.parent):
+        if cleanup.is_owned_by_user(file.parent):
             raw = json.loads(file.read_text())
             if isinstance(raw, dict) and raw.get("format") == FORMAT_VERSION:
                 return raw
     return None
 
 
-def _remembered(file: Path, descriptor: int) -> Remembered | None:
-    """Read again with the lock in hand: the dead agent may have written until a moment ago."""
+def _parse(file: Path, descriptor: int) -> SavedState | None:
+    """Parse the file again under the lock, since the previous agent may have just written to it."""
     raw = _read(file)
     if raw is None:
         return None
     spec = stored_job_spec(raw["spec"])
     if not isinstance(spec, JobSpec):
-        raise ValueError("no job is described")
-    Announcements().load(raw["announcements"])  # raises for what cannot be read
-    return Remembered(
-        page_dir=file.parent,
+        raise ValueError("the state file has no job spec")
+    Announcements().load(raw["announcements"])  # raises if malformed
+    return SavedState(
+        segment_dir=file.parent,
         socket=Path(raw["socket"]),
         lock=descriptor,
         spec=spec,
-        workers=tuple(RememberedWorker(**worker) for worker in raw["workers"]),
+        workers=tuple(SavedWorker(**worker) for worker in raw["workers"]),
         announcements=dict(raw["announcements"]),
         peer=str(raw["peer"]),
     )

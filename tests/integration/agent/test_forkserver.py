@@ -1,4 +1,4 @@
-"""A forked worker is what an ordinary start would have made of it, in all that it and others can see."""
+"""A forked worker is indistinguishable from a normally started one."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.agent.workers.forkserver import Forks, ForkServer
+from keepstep.agent.workers.forkserver import ForkServer, Preloader
 from keepstep.agent.workers.process import Process
 from keepstep.errors import UsageError
 
-LOOK = """
+DESCRIBE = """
 import json, os, random, signal, sys
 print(json.dumps({
     "argv": sys.argv, "orig_argv": sys.orig_argv, "path": sys.path[0], "name": __name__, "file": __file__,
@@ -34,7 +34,7 @@ if "wait" in sys.argv:
     signal.pause()
 sys.exit(3)
 """
-# What people leave to Python's own end.
+# Cleanup that scripts leave to interpreter shutdown.
 END = """
 import atexit, json, sys, threading, time, weakref
 
@@ -59,10 +59,10 @@ atexit.register(print, "at exit")
 threading.Thread(target=later).start()
 sys.exit("told at the end" if "text" in sys.argv else int(sys.argv[1]))
 """
-UNLIKE = ("LC_CTYPE", "TEST_NURSERY")  # a C locale is put right by each Python for itself
+IGNORED_VARS = ("LC_CTYPE", "TEST_NURSERY")  # each interpreter coerces a C locale itself
 
 
-def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     @functools.wraps(test)
     def run(**fixtures: Any) -> None:
         asyncio.run(test(**fixtures))
@@ -81,10 +81,10 @@ async def serving() -> AsyncIterator[ForkServer]:
 
 
 class Started:
-    """One process of `python -u look.py ...`, by a fork or the ordinary way."""
+    """Runs `python -u look.py ...`, forked from `server` or started normally."""
 
     def __init__(
-        self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = LOOK
+        self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = DESCRIBE
     ) -> None:
         (folder / "look.py").write_text(text)
         self._log = folder / "log.txt"
@@ -106,15 +106,15 @@ class Started:
                 self.process = Process.fork(server, command, environment, **how)  # type: ignore[arg-type]
 
     async def seen(self) -> dict[str, object]:
-        """What it said of itself, and how it ended."""
+        """Wait for the exit and return the process's self-description and status."""
         await asyncio.wait_for(self.ended.wait(), 60)
-        said = json.loads(self._out.read_text().splitlines()[0])
-        for name in UNLIKE:
-            said["environment"].pop(name, None)
-        return {**said, "stderr": self._err.read_text(), "status": self.process.status}
+        message = json.loads(self._out.read_text().splitlines()[0])
+        for name in IGNORED_VARS:
+            message["environment"].pop(name, None)
+        return {**message, "stderr": self._err.read_text(), "status": self.process.status}
 
     async def left(self) -> dict[str, object]:
-        """What it has written when it is gone, and how it ended."""
+        """Wait for the exit and return the process's output and status."""
         await asyncio.wait_for(self.ended.wait(), 60)
         out, err, log = (path.read_text() for path in (self._out, self._err, self._log))
         return {"out": out, "err": err, "log": log, "status": self.process.status}
@@ -122,8 +122,8 @@ class Started:
 
 @pytest.mark.parametrize("way", ["look.py", "-m look"])
 @pytest.mark.parametrize("word", ["quiet", "raise"])
-@in_a_loop
-async def test_a_forked_worker_is_like_one_that_was_started(tmp_path: Path, way: str, word: str) -> None:
+@async_test
+async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, way=way).seen()
     assert forked == await Started(tmp_path, word, server=None, way=way).seen()
@@ -131,8 +131,8 @@ async def test_a_forked_worker_is_like_one_that_was_started(tmp_path: Path, way:
 
 
 @pytest.mark.parametrize("word", ["0", "5", "-1", "text"])
-@in_a_loop
-async def test_a_forked_worker_ends_as_one_that_was_started(tmp_path: Path, word: str) -> None:
+@async_test
+async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word: str) -> None:
     async with serving() as server:
         forked = await Started(tmp_path, word, server=server, text=END).left()
     started = await Started(tmp_path, word, server=None, text=END).left()
@@ -146,8 +146,8 @@ async def test_a_forked_worker_ends_as_one_that_was_started(tmp_path: Path, word
     ]
 
 
-@in_a_loop
-async def test_others_see_its_command_and_its_environment_and_how_a_signal_ended_it(tmp_path: Path) -> None:
+@async_test
+async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
         seen = psutil.Process(started.process.pid)
@@ -158,7 +158,7 @@ async def test_others_see_its_command_and_its_environment_and_how_a_signal_ended
         assert started.process.status == -signal.SIGKILL
 
 
-@in_a_loop
+@async_test
 async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
@@ -167,27 +167,27 @@ async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     await asyncio.wait_for(started.ended.wait(), 60)
 
 
-@in_a_loop
-async def test_the_imports_begin_once_and_so_is_their_environment_made() -> None:
-    forks, made, loaded = Forks(), [], asyncio.Event()
+@async_test
+async def test_preload_runs_once_and_defers_worker_starts() -> None:
+    forks, created, loaded = Preloader(), [], asyncio.Event()
 
     def environment() -> dict[str, str]:
-        made.append(1)
+        created.append(1)
         return dict(os.environ)
 
     try:
         for _ in range(3):
             forks.load("json", environment)
-        assert forks.postpone(0, loaded.set) and forks.postpone(1, lambda: made.append(1))
-        assert forks.call_off(1) and not forks.call_off(2)
+        assert forks.defer_start(0, loaded.set) and forks.defer_start(1, lambda: created.append(1))
+        assert forks.cancel_start(1) and not forks.cancel_start(2)
         await asyncio.wait_for(loaded.wait(), 60)
-        assert len(made) == 1
+        assert len(created) == 1
     finally:
         forks.close()
 
 
-@in_a_loop
-async def test_a_folder_or_module_that_is_not_there_is_said(tmp_path: Path) -> None:
+@async_test
+async def test_missing_directory_or_module_is_reported(tmp_path: Path) -> None:
     async with serving() as server:
         with pytest.raises(OSError, match="No such file"):
             server.fork(["python", "-u", "x.py"], {}, directory=str(tmp_path / "none"), stdout=1, stderr=2)
