@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import time
 from pathlib import Path
 
@@ -74,17 +75,15 @@ def test_recent_hardware_errors_in_kernel_records_are_notable() -> None:
     assert len(host_dump.notable(lines)) == 2
 
 
-def test_kernel_lines_include_the_latest_message() -> None:
-    mark = f"a test of keepstep's diagnostics, {os.getpid()}"
-    try:
-        with open("/dev/kmsg", "wb", buffering=0) as kmsg:
-            kmsg.write(f"{mark}\n".encode())
-    except OSError as error:
+def test_kernel_lines_include_the_latest_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    kernel, kmsg = socket.socketpair(type=socket.SOCK_SEQPACKET)  # one record per read, like /dev/kmsg
+    with kernel, monkeypatch.context() as patch:
+        kernel.send(b"6,1,100,-;first\n")
+        kernel.send(b"6,2,200,-;latest\n SUBSYSTEM=pci\n")
+        kmsg.setblocking(False)
+        patch.setattr(os, "open", lambda path, flags: kmsg.detach())
         lines, why = host_dump.kernel_lines()
-        assert lines or why
-        pytest.skip(f"cannot write to the kernel log: {error}")
-    lines, _ = host_dump.kernel_lines()
-    assert any(line.endswith(mark) for line in lines[-20:])
+    assert [line.split()[-1] for line in lines] == ["first", "latest"] and not why
 
 
 def test_host_snapshot_includes_total_memory() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ from keepstep.core.policy.engine import Decision, PolicyBook, Whereabouts
 from keepstep.core.policy.rules import Act, Policy
 from keepstep.monitor.readers import MAX_LINE_BYTES, FileLines
 from keepstep.monitor.source import NotHereError, Place
-from keepstep.monitor.sources.kernel import KMSG, KernelSource
+from keepstep.monitor.sources.kernel import KernelSource
 
 XID = "Dec  7 09:00:00 n1 kernel: [  12.5] NVRM: Xid (PCI:0000:3b:00): 79, pid=1234, name=python, GPU has fallen off the bus."
 
@@ -107,20 +106,20 @@ def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -
     health_source.close()
 
 
-def test_kernel_ring_buffer_is_read(tmp_path: Path) -> None:
-    health_source = KernelSource(Place("n1"))
-    try:
-        health_source.start()
-        descriptor = os.open(KMSG, os.O_WRONLY)
-    except (NotHereError, OSError) as error:
-        pytest.skip(f"no access to the kernel log: {error}")
-    with os.fdopen(descriptor, "wb", buffering=0) as ring:
-        mark = f"a test of keepstep, {os.getpid()}"
-        ring.write(b"nothing of interest\n")
-        ring.write(f"NVRM: Xid (PCI:0000:99:00): 13, {mark}\n".encode())
-    found = [signal for signal in health_source.poll(0.0) if mark in signal.detail]
-    assert [(signal.kind, signal.code) for signal in found] == [("xid", 13)]
-    assert not [signal for signal in health_source.poll(1.0) if mark in signal.detail]
+def test_kernel_ring_buffer_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file replaces /dev/kmsg: a fake Xid in the real log could make a site's monitoring drain the node."""
+    kmsg = tmp_path / "kmsg"
+    add(kmsg, "4,1,100,-;NVRM: Xid (PCI:0000:99:00): 79, logged before the start\n")
+    monkeypatch.setattr("keepstep.monitor.sources.kernel.KMSG", kmsg)
+    health_source = KernelSource(Place("n1"), kmsg)
+    health_source.start()
+    add(kmsg, "6,2,200,-;nothing of interest\n")
+    assert not list(health_source.poll(0.0))
+    add(kmsg, "4,3,300,-;NVRM: Xid (PCI:0000:99:00): 13, graphics exception\n SUBSYSTEM=pci\n")
+    (signal,) = health_source.poll(1.0)
+    assert (signal.kind, signal.code) == ("xid", 13)
+    assert "graphics exception" in signal.detail and "4,3,300" not in signal.detail
+    assert not list(health_source.poll(2.0))
     health_source.close()
 
 
