@@ -1,4 +1,4 @@
-"""Keepstep: a PyTorch job outlives its hardware. What a training script may use, loaded on demand."""
+"""Fault tolerance for distributed PyTorch training. The public API is imported lazily."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["KeepstepError", "Run", "init"]
 
 
 def __getattr__(name: str) -> Any:
-    """Load the trainer (and with it torch) only when a script asks for it; the CLI never does."""
+    """Import the trainer, and therefore torch, on first use. The CLI never triggers this."""
     if name in ("Run", "init"):
         from keepstep.trainer import entry
 

@@ -1,47 +1,64 @@
-"""Every error that Keepstep raises on purpose, and whose fault each one is.
+"""The exceptions that Keepstep raises.
 
-KeepstepError
-├── UsageError          the script or the command line asks for what cannot work: change it
-├── ProtectionError     protection cannot go on (no live copy, no spare, no controller): the cluster's
-├── WireError           a peer sent what the protocol does not allow: a version or a stranger
-└── InvariantError      Keepstep itself is wrong: report it, with the story in its message
+`KeepstepError` is the base class of all errors:
 
-StepInterrupted stands apart: it is no error, it unwinds a step that will be served again.
+- `UsageError`: the script or command line must be changed.
+- `ProtectionError`: the cluster can no longer protect the job.
+- `WireError`: a peer violated the protocol.
+- `InvariantError`: a bug in Keepstep.
+
+`StepInterrupted` is a control-flow signal rather than an error, and is not part of this hierarchy.
 """
 
 from __future__ import annotations
 
-# Begins a refused worker's last line in its log. Every rank has one; the controller tells people once.
+# Prefix of the last log line of a worker that exits with a usage error. Every rank logs it, and the
+# controller reports it once.
 REFUSED = "keepstep: refused: "
 
 
 class KeepstepError(Exception):
-    """The common base: catch this to catch everything that Keepstep raises on purpose."""
+    """Base class of all Keepstep errors. It is also available as `keepstep.KeepstepError`."""
 
 
 class UsageError(KeepstepError):
-    """The script or the command line asks for what cannot work. The message says what to change."""
+    """The script or command line uses Keepstep incorrectly. The message says what to change.
+
+    Retrying does not help. The `keepstep` command prints the message and exits with code 2.
+    """
 
 
 class ProtectionError(KeepstepError):
-    """Protection cannot go on, through no fault of the script."""
+    """The job can no longer be protected, for a reason outside the script.
+
+    For example, no live replica of some state remains, no spare is available, or the controller is
+    unreachable.
+    """
 
 
 class WireError(KeepstepError):
-    """A message breaks the protocol: unknown type, wrong field, too large, wrong token."""
+    """A message violates the protocol: an unknown type, a bad field, an excessive size or a wrong token.
+
+    The usual causes are mismatched Keepstep versions and unauthenticated clients.
+    """
 
 
 class InvariantError(KeepstepError):
-    """A promise of Keepstep's own code is broken. The message tells state, event and history."""
+    """An internal invariant was violated, which is a bug in Keepstep.
+
+    Please report it with the full message, which includes the state, the event and the recent history.
+    """
 
 
 def in_short(error: Exception) -> str:
-    """What went wrong, without the path and the number that an OSError adds."""
+    """Return an error's message without the errno and path that OSError adds."""
     return getattr(error, "strerror", None) or str(error)
 
 
 class StepInterrupted(BaseException):
-    """Unwinds the user's code out of a step (or an aside) that is served again.
+    """Raised inside a step, or inside `step.aside`, to abandon it so that it can be retried.
 
-    A BaseException, so that `except Exception` in a training loop does not swallow it.
+    Keepstep catches this exception itself, and training code must let it propagate. It derives from
+    `BaseException` so that `except Exception` does not swallow it. A handler for `BaseException`, or a bare
+    `except`, must re-raise it.
     """

@@ -1,1 +1,1 @@
-"""The command line: one file per command; nothing here loads torch."""
+"""The command-line interface. Nothing in this package imports torch."""

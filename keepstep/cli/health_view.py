@@ -1,4 +1,4 @@
-"""How health readings are drawn: one table, a row for every node, every GPU, and what is loud there."""
+"""The table that `keepstep health` prints."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ SHOWN_OF_GPUS = 6
 
 
 def health_table(report: dict[str, Any], *, everything: bool = False) -> Table:
-    """`report`: what /api/health answered. The last column: what the policy makes of it."""
-    dry = ": the policy only writes down what it would do" if report.get("dry_run") else ""
+    """Build the table from an /api/health response. The last column is the policy's decision."""
+    dry = " (dry run: policy decisions are only logged)" if report.get("dry_run") else ""
     title = f"health of {escape(str(report.get('job', '')))}{dry}"
     table = Table(title=title, title_justify="left")
-    for name in ("node", "where", "reading", "age", "verdict"):
+    for name in ("node", "where", "reading", "age", "decision"):
         table.add_column(name, overflow="fold")
     for node, found in report["nodes"].items():
         readings = [r for r in found["readings"] if r["kind"] != "source"]
@@ -43,7 +43,7 @@ def _rows(
     now_s: float,
     everything: bool,
 ) -> None:
-    """The loud readings, each in its row; the quiet ones share one, or stand alone where all are asked for."""
+    """Add a row for each warning or critical reading. Informational ones share a row unless `everything`."""
     loud = [r for r in readings if r["severity"] != "info" or everything]
     quiet = [r for r in readings if r not in loud and r["value"] is not None]
     lines = [
@@ -55,13 +55,13 @@ def _rows(
         text = ", ".join(words(r) for r in quiet[:SHOWN_OF_GPUS])
         lines.append((text + (", ..." if len(quiet) > SHOWN_OF_GPUS else ""), "", age(now_s - newest), ""))
     if decided:
-        lines.insert(0, ("the policy's newest decision", "bold", "", decided))
-    for text, style, old, verdict in lines or [("nothing to tell", "dim", "", "")]:
+        lines.insert(0, ("latest policy decision", "bold", "", decided))
+    for text, style, old, verdict in lines or [("no readings", "dim", "", "")]:
         table.add_row(escape(node), where, escape(text), old, escape(verdict), style=style)
 
 
 def words(reading: dict[str, Any]) -> str:
-    """temperature gpu3 61 of 87: what a reading says."""
+    """Format a reading, such as "temperature gpu3 61 of 87"."""
     text = str(reading["kind"])
     if reading["device"]:
         text += f" {reading['device']}"
@@ -78,7 +78,7 @@ def words(reading: dict[str, Any]) -> str:
 
 
 def age(seconds: float) -> str:
-    """12 s, 5 min, 3 h."""
+    """Format an age, such as "12 s", "5 min" or "3 h"."""
     seconds = max(0.0, seconds)
     if seconds < 120:
         return f"{seconds:.0f} s"

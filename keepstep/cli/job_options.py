@@ -1,4 +1,4 @@
-"""Which job a command means: a run directory that lies here, or one whose controller is asked from any machine."""
+"""Options that select a job, by its local run directory or by its controller's address."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", h
 def find_job(
     run_dir: str | None, run: str | None, join: str | None, token_file: str | None, *, nodes_do: bool = False
 ) -> Job:
-    """The job that the user means; certificates come from the settings. Raises UsageError.
+    """Return the job that the options select. TLS certificates come from the settings.
 
-    `nodes_do`: a node's own run directory, which holds no ledger, will do.
+    With `nodes_do`, a node's own run directory, which has no ledger, is accepted too. Raises UsageError.
     """
     from keepstep.client.job import JobElsewhere, find_run
     from keepstep.errors import UsageError
 
     if join is None:
         if token_file is not None:
-            raise UsageError("--token-file belongs to --join URL: a run directory holds its own")
+            raise UsageError("--token-file requires --join URL; a run directory has its own token")
         return find_run(run_dir, run, nodes_do=nodes_do)
     if run_dir or run:
-        raise UsageError("--join and a run directory both name a job: give one")
+        raise UsageError("--join and a run directory are mutually exclusive")
     from keepstep.config.auth import choose_controller
     from keepstep.config.settings import resolve
     from keepstep.ledger.rundir import Address
@@ -44,13 +44,13 @@ def find_job(
 
 
 def find_job_of(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
-    """The job of a subcommand, named before it (then `ctx.obj` holds the same three options) or behind it."""
+    """Return a subcommand's job. The options may follow the subcommand, or precede it (in `ctx.obj`)."""
     before = ctx.obj
     return find_job(None, run or before[0], join or before[1], token_file or before[2])
 
 
 def asked_by(run: str | None, join: str | None, token_file: str | None) -> str:
-    """The options with which another command finds the same job, with a blank before them; empty for the newest run."""
+    """Return the flags that select the same job, with a leading space; empty for the newest run."""
     import shlex
 
     words = [("--run", run), ("--join", join), ("--token-file", token_file)]

@@ -37,7 +37,7 @@ _STYLE: Any = {"add_completion": False, "rich_markup_mode": None, "pretty_except
 
 
 class _LazyGroup(TyperGroup):
-    """Loads a command's file when that command is asked for."""
+    """Imports a command's module only when that command is requested."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(COMMANDS)
@@ -52,7 +52,7 @@ class _LazyGroup(TyperGroup):
                 formatter.write_dl([(name.ljust(width), command_of(name).short_help) for name in names])
 
 
-@functools.cache  # a command's flags take typer as long to build as all the rest of a short command
+@functools.cache  # building the flags takes Typer as long as the rest of a short command
 def command_of(name: str) -> Any:
     module = importlib.import_module(f"keepstep.cli.commands.{name}")
     if hasattr(module, "app"):
@@ -95,15 +95,15 @@ def _root(
 
 
 def main() -> NoReturn:
-    """The entry point: run the command of sys.argv and exit with its code."""
+    """Run the command in sys.argv and exit with its code."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")  # a terminal that cannot show a sign shows the rest
+            stream.reconfigure(errors="replace")  # do not fail on characters that the terminal cannot encode
     raise SystemExit(run(sys.argv[1:]))
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command. Returns the exit code: 2 for bad input, always with one line that says what to do."""
+    """Run one command and return its exit code. Bad input prints a one-line message and returns 2."""
     try:
         code = build_command(app).main(
             args=list(arguments) or ["--help"], prog_name="keepstep", standalone_mode=False
@@ -112,7 +112,7 @@ def run(arguments: Sequence[str]) -> int:
     except UsageError as error:
         return _fail(str(error), EXIT_USAGE)
     except InvariantError as error:
-        return _fail(f"this is a bug of Keepstep, please report it: {error}", EXIT_INTERNAL)
+        return _fail(f"this is a bug in Keepstep, please report it: {error}", EXIT_INTERNAL)
     except KeepstepError as error:
         return _fail(str(error), EXIT_FAILED)
     except (KeyboardInterrupt, typer.Abort):
@@ -124,11 +124,11 @@ def run(arguments: Sequence[str]) -> int:
 
         return _fail(str(NotForYou(Path(error.filename))), EXIT_USAGE)
     except Exception as error:
-        # typer's own complaints (unknown flag, missing value) share only this method.
+        # Typer's usage errors (unknown flag, missing value) have only this method in common.
         if not hasattr(error, "format_message"):
             raise
         said = str(error.format_message())
-        if said.startswith("Usage:"):  # a command that wants a subcommand: its help is the answer
+        if said.startswith("Usage:"):  # a subcommand is missing, so the message is the help page
             print(said, file=sys.stderr)
             return EXIT_USAGE
         asked = getattr(error, "ctx", None)

@@ -1,4 +1,4 @@
-"""Planned moves followed from the terminal: one line whenever one of them gets further."""
+"""Print the progress of migrations, one line per stage."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
 POLL_S = 0.1
 _WORDS = {
-    "asked": "waits for {waits}",
+    "asked": "waiting for {waits}",
     "lending": "worker {target} is the target",
-    "preparing": "worker {target} is built as rank {rank} and copies its state; training goes on",
+    "preparing": "worker {target} is starting as rank {rank} and copying its state; training continues",
     "ready": "worker {target} is ready",
     "switching": "all ranks switch at the end of a step",
 }
 
 
 def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, asked: str = "") -> int:
-    """Say how far the moves of these ranks are, until none is under way. Returns the exit code.
+    """Print the progress of these ranks' migrations until none is active, and return the exit code.
 
-    `before`: each rank's worker from before the moves were asked for (from afar they may be over at the first look);
-    `asked`: the options that name the job.
+    Args:
+        before: Each rank's worker before the request. A migration may finish before the first poll.
+        asked: The flags that select the job, for suggested commands.
     """
     began_s = time.monotonic()
     said: dict[int, str] = {}
@@ -33,7 +34,7 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
         try:
             status = status_of(job)
         except NoAnswer as error:
-            typer.echo(f"keepstep: {error}: how the move ends is not known here", err=True)
+            typer.echo(f"keepstep: {error}: the result of the migration is unknown", err=True)
             return EXIT_TEMPFAIL
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
@@ -45,7 +46,7 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
         if not status["live"] or (settled and (said or time.monotonic() - began_s > 10 * POLL_S)):
             return _conclude(status, before, time.monotonic() - began_s)
         if time.monotonic() - began_s > limit_s:
-            typer.echo(f"not over after {limit_s:.0f} s: see `keepstep status{asked}`", err=True)
+            typer.echo(f"still migrating after {limit_s:.0f} s: see `keepstep status{asked}`", err=True)
             return EXIT_TEMPFAIL
         time.sleep(POLL_S)
 
@@ -57,7 +58,10 @@ def _conclude(status: dict[str, Any], before: Mapping[int, int | None], spent_s:
         if rank not in stayed:
             entry = now[rank]
             where = f"worker {entry['worker']} on {entry['node']}"
-            typer.echo(f"{spent_s:7.2f} s  rank {rank}: played by {where}")
+            typer.echo(f"{spent_s:7.2f} s  rank {rank}: now runs on {where}")
     for rank in stayed:
-        typer.echo(f"rank {rank} was not moved: `keepstep logs` and the console of the job say why", err=True)
+        typer.echo(
+            f"rank {rank} was not migrated: see `keepstep logs` and the job's console for the reason",
+            err=True,
+        )
     return EXIT_FAILED if stayed else 0

@@ -16,7 +16,7 @@ MOST_SHOWN = 16
 
 
 def show(table: Mapping[str, Any]) -> None:
-    """The line, then the parts, the shards, and what has no twin, as tables for a terminal."""
+    """Print the summary line, then tables of the parts, the shards and the state without a replica."""
     console = Console(highlight=False)
     console.print(table["line"], markup=False)
     if not table["complete"]:
@@ -49,7 +49,7 @@ def _parts(table: Mapping[str, Any]) -> Table:
         copies = str(least) if least == most else f"{least} to {most}"
         drawn.add_row(
             row["part"], str(row["tensors"]), size(row["bytes"]), types, str(row["pieces"]), copies,
-            "kept by records" if row["part"] == PER_RANK else row["check"],
+            "in state records" if row["part"] == PER_RANK else row["check"],
         )  # fmt: skip
     return drawn
 
@@ -76,11 +76,11 @@ def _shards(table: Mapping[str, Any]) -> Table:
 
 def _alone(table: Mapping[str, Any]) -> Table:
     drawn = _table(
-        "without a twin",
-        [("bytes on a rank", "right"), ("ranks", "right"), ("kept by", "left"), ("part", "left"), ("name", "left")],
+        "without a replica",
+        [("bytes per rank", "right"), ("ranks", "right"), ("backed up by", "left"), ("part", "left"), ("name", "left")],
     )  # fmt: skip
     for row in table["alone"][:MOST_SHOWN]:
-        kept = "records" if row["kept"] == "records" else "nobody"
+        kept = "state records" if row["kept"] == "records" else "nothing"
         drawn.add_row(size(row["bytes"]), str(row["ranks"]), kept, row["part"], row["name"])
     left = table["alone_left_out"] + max(0, len(table["alone"]) - MOST_SHOWN)
     if left:

@@ -13,7 +13,7 @@ from keepstep.sim.fleet import Month
 from keepstep.sim.replay import SAYS, Replayed, rates
 from keepstep.tools.guarantee.view import percent
 
-SHOWN = 10  # failures that were not resolved, told one by one
+SHOWN = 10  # maximum number of unresolved failures to list
 
 
 def json_body(month: Month, played: Replayed) -> dict[str, Any]:
@@ -50,10 +50,10 @@ def show(month: Month, played: Replayed) -> None:
     console.print(f"{month.ranks:,} ranks, {month.spares} spares, {month.replicas} copies of each state")
     console.print(table)
     every, supported = rates(found)
-    for rate, of in ((every, "failures"), (supported, "failures that are not the script's own bugs")):
+    for rate, of in ((every, "failures"), (supported, "failures other than bugs in the script")):
         if rate.share is not None:
             console.print(
-                f"{rate.resolved} of {rate.failures} {of} cost no committed step: {percent(rate.share)}",
+                f"{rate.resolved} of {rate.failures} {of} lost no committed step: {percent(rate.share)}",
                 soft_wrap=True,
             )
     told = played.guarantee.body()
@@ -69,8 +69,9 @@ def show(month: Month, played: Replayed) -> None:
             markup=False,
         )
     if len(lost) > SHOWN:
-        console.print(f"and {len(lost) - SHOWN} more (--json names them all)")
+        console.print(f"and {len(lost) - SHOWN} more (--json lists them all)")
     console.print(
-        "Decided by the shipped controller. Taken for granted: how long recoveries and repairs take (the options), that a recovery "
-        "that was decided works, and that silent corruption is noticed. A real cluster will hardly do better."
+        "The decisions come from the real controller. The simulation assumes the recovery and repair "
+        "times given in the options, that every recovery succeeds, and that silent corruption is "
+        "detected. A real cluster is unlikely to do better."
     )

@@ -1,8 +1,8 @@
-"""`keepstep incidents bundle`: every node's evidence about one incident in one archive.
+"""Collect an incident's diagnostics from every node into one archive.
 
-While the job runs each node is asked through the controller, one after the other; of a job that has ended all is
-taken from the run directory here, into which the controller brought it. Nothing of a node is held in memory longer
-than it takes to write it.
+While the job runs, the nodes are queried one at a time through the controller. After it has ended, the
+diagnostics come from the local run directory, where the controller saved them. A node's data stays in memory
+only until it is written.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NODE_TIMEOUT_S = 30.0
 
 
 def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> str:
-    """Write the archive. Returns what to tell people; raises UsageError when it cannot be written."""
+    """Write the archive and return a summary for the user. Raises UsageError if it cannot be written."""
     number = int(incident["number"])
     collected = _Collected(run, incident)
     address = run.address()
@@ -45,15 +45,15 @@ def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> str:
     except OSError as error:
         draft.unlink(missing_ok=True)
         raise UsageError(f"cannot write {out}: {error.strerror or error}") from None
-    told = [f"{out}: incident {number}, evidence from {_listed(collected.nodes)}"]
-    told += [f"  without {node}: {why}" for node, why in collected.missing.items()]
+    told = [f"{out}: incident {number}, diagnostics from {_listed(collected.nodes)}"]
+    told += [f"  missing {node}: {why}" for node, why in collected.missing.items()]
     if left_out:
-        told.append(f"  {len(left_out)} files did not fit (LEFT_OUT.txt names them)")
+        told.append(f"  {len(left_out)} files did not fit (listed in LEFT_OUT.txt)")
     return "\n".join(told)
 
 
 class _Collected:
-    """The nodes' parts, one after the other; notes who gave something and who did not."""
+    """Fetches each node's files in turn and records which nodes are missing."""
 
     def __init__(self, run: Job, incident: Mapping[str, Any]) -> None:
         self.nodes: list[str] = []
@@ -78,21 +78,21 @@ class _Collected:
                 self.missing[node] = str(error)
 
     def _left_there(self, node: str) -> str:
-        """Where the evidence is that nobody can ask this node for."""
+        """Explain where the diagnostics of a node that cannot be queried are."""
         if why := self._told.get(node, {}).get("error"):
-            return f"it kept none ({why})"
+            return f"it saved no diagnostics ({why})"
         folder = bundle.node_folder(Path(), self._number, node)
-        return f"its evidence lies on that node, in {folder}/ of its run directory"
+        return f"its diagnostics are on that node, in {folder}/ of its run directory"
 
     def _brought_here(self, run: RunDirectory, node: str) -> bytes:
-        """What the controller kept before the node left."""
+        """Return the copy that the controller saved before the node left."""
         try:
             return run.evidence_of(self._number, node).read_bytes()
         except FileNotFoundError:
             raise NoAnswer(self._left_there(node)) from None
 
     def _of_node(self, node: str) -> bytes:
-        """From here when it lies here (one node, or a shared directory), else through the controller."""
+        """Read a node's archive locally (one node, or a shared directory), or else through the controller."""
         address = self._run.address()
         if not isinstance(self._run, JobElsewhere):
             try:
@@ -112,5 +112,5 @@ class _Collected:
 
 def _listed(nodes: list[str]) -> str:
     if not nodes:
-        return "no node (only what the ledger knows)"
+        return "no node (ledger data only)"
     return ", ".join(nodes) if len(nodes) <= 8 else f"{len(nodes)} nodes"

@@ -1,6 +1,6 @@
-"""The first words with a controller: is it there, does it know the token, which job is it, and from where do we reach it.
+"""First contact with a controller: check the token, and get the job name and our local address.
 
-What will never work is told apart from what may only need time.
+Permanent errors (`UsageError`) are distinguished from those worth retrying (`NotThere`).
 """
 
 from __future__ import annotations
@@ -21,14 +21,19 @@ ATTEMPT_TIMEOUT_S = 5.0
 MAX_ANSWER_BYTES = 64 << 20
 
 
-class NotThere(KeepstepError):  # noqa: N818 - an outcome: try again
-    """Nobody answers there yet."""
+class NotThere(KeepstepError):  # noqa: N818  # a retryable outcome
+    """The controller is not reachable yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meeting:
-    """`local_address`: this machine's address as the connection had it. `beside`: where the agent in the controller's
-    own process says that others reach it; empty until it listens, None where there is none."""
+    """The result of the first request to a controller.
+
+    Attributes:
+        local_address: This machine's address on the connection.
+        beside: The advertised address of the controller's embedded agent. Empty until it listens, and None
+            if there is no embedded agent.
+    """
 
     job: str
     local_address: str
@@ -36,7 +41,7 @@ class Meeting:
 
 
 def connection_to(endpoint: Endpoint, tls: TlsFiles | None, timeout_s: float) -> http.client.HTTPConnection:
-    """An HTTP connection, not open yet; never through a proxy. Every address of a name is tried."""
+    """Return an unopened HTTP connection. It bypasses proxies and tries every address of the host."""
     if tls is None:
         return http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=timeout_s)
     context = tls.client(by_name=endpoint.named)
@@ -44,7 +49,7 @@ def connection_to(endpoint: Endpoint, tls: TlsFiles | None, timeout_s: float) ->
 
 
 def meet(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> Meeting:
-    """Ask once. Raises NotThere (try again later) and UsageError (it will never work, and why)."""
+    """Query the controller once. Raises NotThere if a retry may succeed, and UsageError if it cannot."""
     whom = f"the controller at {endpoint}"
     connection = connection_to(endpoint, tls, ATTEMPT_TIMEOUT_S)
     shaken = False
@@ -63,22 +68,23 @@ def meet(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> Meeting:
     except (http.client.RemoteDisconnected, http.client.BadStatusLine, ConnectionResetError) as error:
         if tls is not None and shaken:
             raise UsageError(
-                f"{whom} ends the connection once it has seen our certificate: is --tls-ca the same there?"
+                f"{whom} closed the connection after receiving our certificate: check that it uses the "
+                "same --tls-ca"
             ) from None
         if tls is None:
-            hint = "it may want TLS (--tls-cert, --tls-key, --tls-ca)"
-            raise NotThere(f"it closes the connection without an answer: {hint}") from None
-        raise NotThere(f"it closes the connection without an answer ({error})") from None
+            hint = "it may require TLS (--tls-cert, --tls-key, --tls-ca)"
+            raise NotThere(f"it closed the connection without a response: {hint}") from None
+        raise NotThere(f"it closed the connection without a response ({error})") from None
     except OSError as error:
         raise NotThere(error.strerror or str(error) or type(error).__name__) from None
     except http.client.HTTPException as error:
-        raise UsageError(f"{endpoint} answers, but is no controller of Keepstep ({error!r})") from None
+        raise UsageError(f"{endpoint} is not a Keepstep controller ({error!r})") from None
     finally:
         connection.close()
     if status == 401:
-        raise UsageError(f"{whom} does not know this token: is the file the same on every node?")
+        raise UsageError(f"{whom} rejected the token: check that every node uses the same token file")
     if status != 200:
-        raise UsageError(f"{endpoint} answers, but is no controller of Keepstep (HTTP status {status})")
+        raise UsageError(f"{endpoint} is not a Keepstep controller (HTTP status {status})")
     job, beside = _job(endpoint, text)
     return Meeting(job=job, local_address=local, beside=beside)
 
@@ -90,31 +96,32 @@ def _job(endpoint: Endpoint, text: bytes) -> tuple[str, str | None]:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         job = beside = None
     if not isinstance(job, str) or not job or "/" in job or job.startswith("."):
-        raise UsageError(f"{endpoint} answers, but is no controller of Keepstep")
+        raise UsageError(f"{endpoint} is not a Keepstep controller")
     return job, beside if isinstance(beside, str) else None
 
 
 def check_way(meeting: Meeting, endpoint: Endpoint) -> None:
-    """Whether the ranks here will find those beside the controller: a router may let only its port through.
+    """Check that the controller's embedded agent is reachable. A router may forward only the controller's
+    port.
 
-    The controller has just answered from there, so the other end is alive. Raises UsageError; NotThere (try again
-    later) while that agent does not listen yet.
+    The controller has just responded, so its machine is known to be up. Raises NotThere while the agent is
+    not listening yet, and UsageError if it is unreachable.
     """
     if meeting.beside is None:
         return
     if not meeting.beside:
-        raise NotThere("the agent of that machine does not listen yet")
+        raise NotThere("the agent on that machine is not listening yet")
     try:
         socket.create_connection(parse_address(meeting.beside), ATTEMPT_TIMEOUT_S).close()
     except (OSError, ValueError) as error:
         raise UsageError(
-            f"{endpoint} answers, but the agent of that machine is not reached from here at {meeting.beside} "
-            f"({getattr(error, 'strerror', None) or error}), where other nodes are to find it: start it there with "
-            "--advertise ADDRESS, one of the machine's own that this one reaches (not the outside address of a "
-            "translating router, NAT), or open the firewall between them"
+            f"{endpoint} responds, but the agent on that machine is unreachable at its advertised "
+            f"address {meeting.beside} ({getattr(error, 'strerror', None) or error}): start it with "
+            "--advertise ADDRESS, using one of its own addresses that this machine can reach (not the "
+            "external address of a NAT router), or open the firewall between them"
         ) from None
 
 
 def page_of(url: str) -> str:
-    """A controller's address as people give it to commands. `url`: where its agents connect."""
+    """Convert the agents' WebSocket URL of a controller to the HTTP URL that users pass to --join."""
     return url.removesuffix("/agent").replace("ws", "http", 1)

@@ -20,7 +20,7 @@ CALL_TIMEOUT_S = 2.0
 
 
 def council_in(entries: Sequence[Entry]) -> Council:
-    """The seats as a ledger has them."""
+    """Rebuild the failover membership from ledger entries."""
     council = Council()
     for entry in entries:
         if take_seats(council, entry):
@@ -30,7 +30,7 @@ def council_in(entries: Sequence[Entry]) -> Council:
 
 
 def peers_in(entries: Sequence[Entry]) -> dict[str, str]:
-    """Node -> where its agent listens, as the ledger has it."""
+    """Return each agent's listening address by node, from ledger entries."""
     found = {}
     for entry in entries:
         if entry.kind == "note" and '"about":"node"' in entry.body:
@@ -40,7 +40,11 @@ def peers_in(entries: Sequence[Entry]) -> dict[str, str]:
 
 
 def who_goes_on(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
-    """For `status` of a controller that does not answer: its `heirs`, and where one of them `goes_on_at`, as they say."""
+    """Return the failover fields of the status of an unresponsive controller.
+
+    `heirs` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
+    knows it.
+    """
     council = council_in(entries)
     if len(council.deputies) < 2:
         return {}
@@ -58,14 +62,14 @@ def who_goes_on(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
 def successor_in(
     entries: Sequence[Entry], council: Council, job: str, trust: Trust
 ) -> ControllerMoved | None:
-    """The newer controller that the deputies of a ledger know of, asked where that says they listen."""
+    """Ask the followers listed in a ledger for a newer controller."""
     peers = peers_in(entries)
     asked = [peers.get(name, "") for name in council.deputies]
     return asyncio.run(find_successor(asked, job, council.term, trust))
 
 
 async def find_successor(peers: Sequence[str], job: str, term: int, trust: Trust) -> ControllerMoved | None:
-    """The controller that has taken our place, if one of our deputies knows of it."""
+    """Return the newest controller with a term above `term` that one of the peers knows, if any."""
     answers = await asyncio.gather(*(call_agent(peer, LeaderQuery(job=job), trust) for peer in peers))
     known = [one for one in answers if isinstance(one, ControllerMoved) and one.url and one.term > term]
     return max(known, key=lambda one: one.term, default=None)

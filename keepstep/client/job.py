@@ -1,6 +1,6 @@
-"""Where commands read: the running job's API, else its ledger (the answers look the same); and what they ask of it.
+"""Query and control a job, given its local run directory or its controller's address.
 
-A job is a run directory that lies here, or only the address of its controller.
+Queries use the controller's API while the job runs and the ledger otherwise. Both give the same format.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ WATCH_INTERVAL_S = 0.5
 Warn = Callable[[str], None]  # shows a one-line message to the user
 
 
-class NoAnswer(KeepstepError):  # noqa: N818 - an outcome: the job may just have ended
-    """The controller could not be asked."""
+class NoAnswer(KeepstepError):  # noqa: N818  # an expected outcome: the job may have just ended
+    """A request to the controller failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobElsewhere:
-    """A running job that is known by its controller's address: none of its files need to lie here."""
+    """A running job that is known only by its controller's address, with no local files."""
 
     where: Address
 
     def address(self) -> Address:
-        """As a run directory has it; whether anybody is there shows when it is asked."""
+        """Return the controller's address, like `RunDirectory.address`, without checking that it is up."""
         return self.where
 
     def __str__(self) -> str:
@@ -52,12 +52,12 @@ Job = RunDirectory | JobElsewhere
 
 
 def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False) -> RunDirectory:
-    """The run that the user means. Raises UsageError when there is none.
+    """Return the given run directory, or the newest one. Raises UsageError if there is none.
 
-    `nodes_do`: the directory may be that of a node, which holds logs and no ledger.
+    With `nodes_do`, a node's directory, which has logs but no ledger, is accepted too.
     """
     if argument and option and Path(argument) != Path(option):
-        raise UsageError("two run directories given: name one")
+        raise UsageError("two run directories given: pass only one")
     named = argument or option
     if named is None:
         return newest_run(nodes_do=nodes_do)
@@ -73,53 +73,51 @@ def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False
         moved = where_moved(run.path)
         where = "HOST:PORT" if moved is None else page_of(moved.url)
         raise UsageError(
-            f"{named} holds no ledger: it lies in the run directory of the job's controller, which `keepstep status "
-            f"--join {where} --token-file FILE` asks from any node"
+            f"{named} has no ledger, which is in the controller's run directory: from any node, use "
+            f"`keepstep status --join {where} --token-file FILE`"
         )
     return run
 
 
 def ask(address: Address, path: str) -> Any:
-    """GET from the controller. Raises NoAnswer; never goes through a proxy."""
+    """GET a JSON value from the controller, bypassing proxies. Raises NoAnswer."""
     try:
         return json.loads(fetch(address, path, MAX_ANSWER_BYTES))
     except ValueError as error:
-        raise NoAnswer(f"the controller at {address.url} does not answer: {error}") from None
+        raise NoAnswer(f"the controller at {address.url} is not responding: {error}") from None
 
 
 def fetch(address: Address, path: str, limit: int, timeout_s: float = ASK_TIMEOUT_S) -> bytes:
-    """GET from the controller, at most `limit` bytes as they come. Raises NoAnswer."""
+    """GET at most `limit` raw bytes from the controller. Raises NoAnswer."""
     status, data = _exchange(address, "GET", path, None, limit, timeout_s)
     if status != 200:
-        raise NoAnswer(f"the controller at {address.url} refuses: {_refusal(data) or status}")
+        raise NoAnswer(f"the controller at {address.url} rejected the request: {_refusal(data) or status}")
     return data
 
 
 def controller_of(job: Job) -> Address:
-    """Who answers what no ledger tells. Raises UsageError when nobody is there to be asked."""
+    """Return the address of the job's controller. Raises UsageError if it is not running."""
     address = job.address()
     if address is None:
         raise UsageError(
-            f"{job} has no living controller that could be asked: see keepstep status --run {shlex.quote(str(job))}"
+            f"{job} has no running controller: see keepstep status --run {shlex.quote(str(job))}"
         )
     return address
 
 
 def request(job: Job, path: str, body: Mapping[str, Any]) -> None:
-    """POST to the running job's controller. Raises UsageError with its reason when it says no, and NoAnswer."""
+    """POST to the job's controller. Raises UsageError if it rejects the request, or NoAnswer."""
     address = controller_of(job)
     data = json.dumps(body).encode()
     status, answer = _exchange(address, "POST", path, data, MAX_ANSWER_BYTES, ASK_TIMEOUT_S)
     if status not in (200, 202):
-        raise UsageError(
-            _refusal(answer) or f"the controller at {address.url} answers with HTTP status {status}"
-        )
+        raise UsageError(_refusal(answer) or f"the controller at {address.url} returned HTTP status {status}")
 
 
 def _exchange(
     address: Address, method: str, path: str, body: bytes | None, limit: int, timeout_s: float
 ) -> tuple[int, bytes]:
-    """One question to the controller. Raises NoAnswer."""
+    """Send one request and return the HTTP status and body. Raises NoAnswer."""
     endpoint = replace(parse_join(address.url)[0], named=address.named)
     try:
         connection = connection_to(endpoint, address.tls, timeout_s)
@@ -130,7 +128,7 @@ def _exchange(
         answer = connection.getresponse()
         return answer.status, answer.read(limit)
     except (OSError, http.client.HTTPException) as error:
-        raise NoAnswer(f"the controller at {address.url} does not answer: {error}") from None
+        raise NoAnswer(f"the controller at {address.url} is not responding: {error}") from None
     finally:
         connection.close()
 
@@ -144,12 +142,21 @@ def _refusal(data: bytes) -> str:
 
 
 def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
-    """The job's state, with `live` saying whether its controller answered. `most`: of many ranks only those that stand
-    apart, so many of a kind: thousands keep the controller busy.
+    """Return the job's status. Its `live` field says whether the controller responded.
 
-    Of a job without an end, `silence` says why its controller did not answer (None: it is dead), and `again`
-    which command starts it (None: nothing is left that could go on). `heirs`: nodes that may take its place; `goes_on_at`:
-    the controller that has, when one of them says so. Raises NoAnswer for a job elsewhere.
+    If the controller did not respond and the job has not ended, these fields are added:
+
+    - `silence`: why it did not respond; None if it is dead.
+    - `again`: the command that restarts it; None if the job cannot be resumed.
+    - `heirs`: the nodes that can replace it.
+    - `goes_on_at`: the URL of the replacement, if one of those nodes knows it.
+
+    Args:
+        most: For a large job, list only unusual ranks, at most this many of each kind. Listing thousands
+            keeps the controller busy.
+
+    Raises:
+        NoAnswer: If a remote job does not respond.
     """
     answer, entries, silence = _ask_or_read(job, "/api/status" + ("" if most is None else f"?most={most}"))
     if answer is not None:
@@ -158,22 +165,22 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
     if status["state"] == "lost" and isinstance(job, RunDirectory):
         status |= {"state": "unreachable" if silence else "lost", "silence": silence, "again": job.again()}
         status |= {"ranks_beside": job.ranks_beside(), "ran_here": job.ran_here()}
-        from keepstep.client.discovery import who_goes_on  # much of the controller comes with it
+        from keepstep.client.discovery import who_goes_on  # slow: imports much of the controller
 
         status |= who_goes_on(job, entries)
     return status
 
 
 def incidents_of_run(job: Job) -> list[dict[str, Any]]:
-    """All incidents, oldest first. Raises NoAnswer for a job elsewhere."""
+    """Return all incidents, oldest first. Raises NoAnswer if a remote job does not respond."""
     answer, entries, _ = _ask_or_read(job, "/api/incidents")
     return IncidentBook.from_entries(entries).all() if answer is None else list(answer["incidents"])
 
 
 def replicas_of(job: Job) -> dict[str, Any]:
-    """Which bytes of the state have how many live twins; of an ended job, as they lay in its last generation.
+    """Return the replication of the job's state; for a finished job, as of its last generation.
 
-    Raises NoAnswer for a job elsewhere.
+    Raises NoAnswer if a remote job does not respond.
     """
     answer, entries, _ = _ask_or_read(job, "/api/replicas")
     if answer is not None:
@@ -182,7 +189,11 @@ def replicas_of(job: Job) -> dict[str, Any]:
 
 
 def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]:
-    """The controller's answer; else None, all entries of the ledger, and why a controller that may live said nothing."""
+    """Query the controller, and fall back to the ledger.
+
+    Returns `(response, (), None)`, or `(None, ledger entries, reason)`. The reason says why a controller that
+    may be alive did not respond.
+    """
     address, silence = None, None
     try:
         address = job.address()
@@ -194,7 +205,7 @@ def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]
         except NoAnswer as error:
             if isinstance(job, JobElsewhere):
                 raise
-            # It is ending, or its id was given to another process, or it is out of reach: the ledger knows more.
+            # It is exiting or unreachable, or its PID was reused. Fall back to the ledger.
             silence = str(error) + (f" (it was started on {address.host})" if address.host else "")
     assert isinstance(job, RunDirectory)
     with LedgerReader(job.ledger) as reader:
@@ -202,7 +213,7 @@ def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]
 
 
 def watch_status(job: Job, most: int | None, warn: Warn) -> Iterator[dict[str, Any]]:
-    """The job's state again and again, the last time when no controller answers any more."""
+    """Yield the job's status periodically, until the controller stops responding."""
     seen = False
     while True:
         try:
@@ -210,7 +221,7 @@ def watch_status(job: Job, most: int | None, warn: Warn) -> Iterator[dict[str, A
         except NoAnswer as error:
             if not seen:
                 raise
-            warn(f"{error}: the job has ended, or its controller is away")
+            warn(f"{error}: the job has ended, or its controller is down")
             return
         yield now
         if not now["live"]:
@@ -232,7 +243,7 @@ def find_incident(job: Job, number: int) -> dict[str, Any]:
 
 
 def players_of(job: Job, node: str | None = None) -> dict[int, int]:
-    """Rank -> the worker that plays it now; with `node`, only those there."""
+    """Return the current worker of each rank, optionally only for the ranks on `node`."""
     players = players_in(status_of(job))
     return {rank: row["worker"] for rank, row in players.items() if node in (None, row["node"])}
 

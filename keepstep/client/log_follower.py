@@ -1,6 +1,7 @@
-"""`keepstep logs -f`: lines as they come, over nodes that join and a controller that comes back, until the job's end.
+"""Stream log lines for `keepstep logs -f`, including from new nodes and across controller restarts.
 
-The end is what the ledger says. A controller that is gone without one may be started again while training goes on.
+The job has ended only when the ledger says so. A controller that died without recording an end may be
+restarted while training continues.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from keepstep.client.logs import Story, Stream, from_files, from_node
 from keepstep.config.settings import SETTINGS_BY_KEY
 
 INTERVAL_S = 0.5
-AWAY_INTERVAL_S = 2.0  # the whole ledger is read each time
-# How long a controller may be away: by default, agents keep running for this long without one.
+AWAY_INTERVAL_S = 2.0  # longer, because each poll reads the whole ledger
+# How long to wait for a missing controller. By default, agents run this long without one.
 AWAY_LIMIT_S: float = SETTINGS_BY_KEY["isolation_timeout"].default
-NOTHING_LEFT_LIMIT_S = 5.0  # a job that ended with its controller: its last entry may still be written
-ELSEWHERE_LIMIT_S = 60.0  # most likely the job has ended, and no ledger lies here that would say so
+NOTHING_LEFT_LIMIT_S = 5.0  # for a job that exited with its controller, whose last entry may be pending
+ELSEWHERE_LIMIT_S = 60.0  # for a remote job, which has probably ended but has no local ledger to say so
 
 
 class Follower:
-    """Shows the lines of one job with `show`, each once."""
+    """Passes each log line of a job to `show` exactly once."""
 
     def __init__(self, found: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
         self._found = found
@@ -35,17 +36,17 @@ class Follower:
         self._nodes: dict[str, Stream] = {}
         self._files = None if isinstance(found, JobElsewhere) else Stream("", from_files(found.path, query))
         self._story = Story([self._files] if self._files is not None else [])
-        self._missing: set[str] = set()  # nodes that gave nothing at the last look
+        self._missing: set[str] = set()  # nodes that failed in the last poll
         self._away_since_s: float | None = None
 
     def run(self) -> None:
-        """Until the job is over. Raises NoAnswer when its controller stays away."""
+        """Follow the logs until the job ends. Raises NoAnswer if its controller does not come back."""
         while True:
-            status = self._look()  # asked first: what was written before its end is still shown
+            status = self._look()  # query first, so that lines written before the end are still shown
             live = status is not None and status["live"]
             if status is not None and live:
                 self._welcome(status)
-            if live or not self._nodes:  # a controller that is silent keeps whoever asks it for nodes waiting
+            if live or not self._nodes:  # reading through an unresponsive controller would block
                 for line in self._story.lines():
                     self._show(line)
             over = status is not None and status["exit_code"] is not None
@@ -66,7 +67,7 @@ class Follower:
             return None
 
     def _welcome(self, status: Mapping[str, Any]) -> None:
-        """Read from nodes that are new. One that is alone and writes here needs nobody to be asked."""
+        """Add a stream for each new node. A single node that logs to this directory needs none."""
         nodes = nodes_now(status)
         if (
             not isinstance(self._found, JobElsewhere)
@@ -77,7 +78,7 @@ class Follower:
         for node in nodes:
             if node not in self._nodes and self._query.node in (None, node):
                 stream = self._nodes[node] = Stream(node, from_node(self._found, node, self._query))
-                if self._files is not None:  # its logs may lie here, and have been shown
+                if self._files is not None:  # its logs may be local, and already shown
                     stream.cursors = dict(self._files.cursors)
                 self._story.add(stream)
 
@@ -87,35 +88,34 @@ class Follower:
         self._missing = failed
 
     def _gives_up(self, status: Mapping[str, Any] | None) -> bool:
-        """Say once that the controller is away. True, or NoAnswer raised, when it is no longer waited for."""
+        """Warn once that the controller is down. Return True, or raise NoAnswer, when it is time to stop."""
         now_s = time.monotonic()
         if self._away_since_s is None:
             self._away_since_s = now_s
-            self._warn("the controller is away: lines go on when it is back")
+            self._warn("the controller is unavailable: output will resume when it is back")
         away_s = now_s - self._away_since_s
         if status is None:
             if away_s >= ELSEWHERE_LIMIT_S:
                 self._show_rest()
             return away_s >= ELSEWHERE_LIMIT_S
         if status["state"] == "lost" and status["again"] is None and away_s >= NOTHING_LEFT_LIMIT_S:
-            raise NoAnswer(
-                f"the controller of {self._found} is gone, and the job with it: no end was written"
-            )
+            raise NoAnswer(f"the controller of {self._found} died, and the job with it: no end was recorded")
         if away_s >= AWAY_LIMIT_S:
             raise NoAnswer(
-                f"the controller of {self._found} has been away for {away_s:.0f} s: see keepstep status"
+                f"the controller of {self._found} has been unavailable for {away_s:.0f} s: see "
+                "keepstep status"
             )
         return False
 
     def _show_rest(self) -> None:
-        """The job is over: its last lines, finished or not, as far as they lie here."""
+        """Show the remaining local lines of an ended job, including unterminated ones."""
         if isinstance(self._found, JobElsewhere):
-            self._warn(f"{self._found} answers no more: its last lines lie in the run directories")
+            self._warn(f"{self._found} stopped responding: its last lines are in the run directories")
             return
         last = Stream("", from_files(self._found.path, dataclasses.replace(self._query, whole=False)))
         last.cursors = self._story.cursors()
         brought = [] if self._nodes else left_behind(self._found, self._query, self._warn)
         for line in Story([last, *brought]).lines():
             self._show(line)
-        if self._nodes:  # their lines were shown as they came
-            tell_elsewhere(self._found, self._query, self._warn, "perhaps without the last lines of")
+        if self._nodes:  # their lines were streamed already
+            tell_elsewhere(self._found, self._query, self._warn, "possibly missing the last lines of")

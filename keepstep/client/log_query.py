@@ -18,7 +18,7 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def parse_since(text: str, now_s: float) -> int:
-    """A moment as Unix time in nanoseconds. Raises UsageError."""
+    """Parse --since into Unix time in nanoseconds. Raises UsageError."""
     if found := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
         return int((now_s - float(found[1]) * _UNITS[found[2]]) * 1e9)
     try:
@@ -30,12 +30,14 @@ def parse_since(text: str, now_s: float) -> int:
         else:
             moment = datetime.datetime.fromisoformat(text)
     except ValueError:
-        raise UsageError(f"--since {text!r}: give 30s, 10m, 2h, 1d, 14:30 or 2026-11-30T14:30") from None
+        raise UsageError(
+            f"--since {text!r}: expected a time such as 30s, 10m, 2h, 1d, 14:30 or 2026-11-30T14:30"
+        ) from None
     return int(moment.timestamp() * 1e9)
 
 
 def check_query(found: Job, query: Query) -> None:
-    """A rank or node that the job does not have is a mistake, said at once."""
+    """Raise UsageError if the query names a rank or node that the job does not have."""
     if not isinstance(found, JobElsewhere) and found.is_a_nodes:
         _check_node(found, query)
         return
@@ -48,18 +50,18 @@ def check_query(found: Job, query: Query) -> None:
 
 
 def _check_node(found: RunDirectory, query: Query) -> None:
-    """The same for a node's own run directory, where only the logs tell of ranks, and nothing of the job's end."""
+    """Validate a query against a node's run directory, which has only logs and no ledger."""
     if query.whole:
         raise UsageError(
-            f"{found} is a node's run directory, which does not tell when the job ends: to follow, ask the controller "
-            "(keepstep logs -f --join HOST:PORT --token-file FILE)"
+            f"{found} is a node's run directory, which does not record the end of the job: follow the "
+            "logs through the controller (keepstep logs -f --join HOST:PORT --token-file FILE)"
         )
     roles = [role for worker in workers_with_logs(found.path) for role in read_roles(found.path, worker)]
     nodes = sorted({role.node for role in roles if role.node})
     if query.node is not None and nodes and query.node not in nodes:
-        raise UsageError(f"{found} holds no logs of node {query.node}, only those of {', '.join(nodes)}")
+        raise UsageError(f"{found} has no logs of node {query.node}, only those of {', '.join(nodes)}")
     if query.rank is not None and all(role.rank != query.rank for role in roles):
-        raise UsageError(f"{found} holds no logs of rank {query.rank}: no worker of this node has played it")
+        raise UsageError(f"{found} has no logs of rank {query.rank}: no worker on this node has run it")
 
 
 def _nodes_of(found: Job, status: Mapping[str, Any]) -> list[str]:
@@ -69,13 +71,13 @@ def _nodes_of(found: Job, status: Mapping[str, Any]) -> list[str]:
 
 
 def nodes_now(status: Mapping[str, Any]) -> list[str]:
-    """The nodes of a living job."""
+    """Return the nodes of a running job."""
     told = [node["node"] for node in status.get("nodes") or ()]
     return list(dict.fromkeys([*told, *(row["node"] for row in status["workers"] if row["node"])]))
 
 
 def open_streams(found: Job, query: Query, warn: Warn) -> list[Stream]:
-    """Through the controller when a living job has several nodes, or none of its files here; else the files."""
+    """Read through the controller if the job is running and has remote nodes; otherwise read local files."""
     if isinstance(found, JobElsewhere) or not found.is_a_nodes:
         status = status_of(found)
         nodes = nodes_now(status)
@@ -84,28 +86,32 @@ def open_streams(found: Job, query: Query, warn: Warn) -> list[Stream]:
         ):
             wanted = [node for node in nodes if query.node in (None, node)]
             return [Stream(node, from_node(found, node, query)) for node in wanted]
-        assert not isinstance(found, JobElsewhere)  # one that does not answer has raised
+        assert not isinstance(found, JobElsewhere)  # status_of raises for an unresponsive remote job
         if not status["live"]:
             return [Stream("", from_files(found.path, query)), *left_behind(found, query, warn)]
     return [Stream("", from_files(found.path, query))]
 
 
 def left_behind(found: RunDirectory, query: Query, warn: Warn) -> list[Stream]:
-    """The last lines of nodes that have left with their logs; says so, and of whom there are none."""
+    """Return the saved last lines of remote nodes, and warn about logs that are partial or missing."""
     brought = brought_here(found, query)
     if brought:
         warn(
-            f"of {_named([stream.name for stream in brought])} only the last lines are here: the whole logs "
-            "lie there, in each node's own run directory (keepstep logs DIR shows them)"
+            f"only the last lines of {_named([stream.name for stream in brought])} are available here: "
+            "the full logs are in each node's own run directory (view them with keepstep logs DIR)"
         )
     tell_elsewhere(found, query, warn, brought=[stream.name for stream in brought])
     return brought
 
 
 def tell_elsewhere(
-    found: RunDirectory, query: Query, warn: Warn, lacking: str = "without", brought: Collection[str] = ()
+    found: RunDirectory,
+    query: Query,
+    warn: Warn,
+    lacking: str = "missing the logs of",
+    brought: Collection[str] = (),
 ) -> None:
-    """No controller lives that could ask the nodes: say on which of them logs lie of which nothing is here."""
+    """Warn about nodes that have no local logs and cannot be queried because no controller is running."""
     away = [
         node
         for node, here in nodes_told(found).items()
@@ -113,8 +119,8 @@ def tell_elsewhere(
     ]
     if away:
         warn(
-            f"{lacking} {_named(away)}, whom no controller can ask: the logs lie there, in each node's own "
-            "run directory (keepstep logs DIR shows them)"
+            f"{lacking} {_named(away)}, since no controller is running: they are in each node's own "
+            "run directory (view them with keepstep logs DIR)"
         )
 
 
@@ -123,8 +129,8 @@ def _named(nodes: Sequence[str]) -> str:
 
 
 def tell_missing(streams: Iterable[Stream], warn: Warn) -> None:
-    """Say which living nodes gave no lines, and why."""
+    """Warn about each stream that failed, with the reason."""
     for stream in streams:
         if stream.failed:
-            where = f"without {stream.name}, whose lines lie in its own run directory, under logs/"
+            where = f"missing the logs of {stream.name}, which are under logs/ in its own run directory"
             warn(f"warning: {where}: {stream.failed}")

@@ -1,7 +1,6 @@
-"""Where `keepstep logs` gets its lines: the run directory's files, every node through the controller, what it kept of them.
+"""Log sources for `keepstep logs`: local files, remote nodes, and last lines saved by the controller.
 
-Both give batches with cursors, so that memory stays bounded and a follower goes on where it was. It does
-not know how lines are shown.
+Sources return batches with cursors, which bounds memory use and lets a reader resume where it stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ Read = Callable[[dict[str, int]], Batch]
 
 
 def from_files(run_dir: Path, query: Query) -> Read:
-    """Lines of the logs that lie here. Raises NotForYou when they are another user's."""
+    """Return a reader for the local log files. Raises NotForYou if they are not readable by this user."""
     logs = run_dir / "logs"
     for path in (logs, *logs.glob("worker-*.std*")):
         if path.exists() and not os.access(path, os.R_OK):
@@ -36,7 +35,7 @@ def from_files(run_dir: Path, query: Query) -> Read:
 
 
 def nodes_told(run: RunDirectory) -> dict[str, bool]:
-    """Every node that ever had a worker, as the ledger tells, and whether a log of one of them lies in `run`."""
+    """Return every node that has had a worker, mapped to whether `run` holds any of its logs."""
     here = set(workers_with_logs(run.path))
     nodes: dict[str, bool] = {}
     with LedgerReader(run.ledger) as reader:
@@ -47,11 +46,11 @@ def nodes_told(run: RunDirectory) -> dict[str, bool]:
 
 
 def from_node(job: Job, node: str, query: Query) -> Read:
-    """Lines of one node's logs, asked through whichever controller the job has then. Reading raises NoAnswer."""
+    """Return a reader for a node's logs through the job's current controller. The reader raises NoAnswer."""
 
     def read(cursors: dict[str, int]) -> Batch:
         if (address := job.address()) is None:
-            raise NoAnswer("it has no controller that could ask")
+            raise NoAnswer("the job has no running controller")
         about = json.dumps({**dataclasses.asdict(query), "cursors": cursors})
         path = f"/api/nodes/{quote(node, safe='')}/logs?about={quote(about)}"
         try:
@@ -60,13 +59,13 @@ def from_node(job: Job, node: str, query: Query) -> Read:
             after = {str(name): int(at) for name, at in value["cursors"].items()}
             return Batch(lines, after, bool(value["more"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise NoAnswer(f"node {node} answers with no lines: {error}") from None
+            raise NoAnswer(f"node {node} sent an invalid response: {error}") from None
 
     return read
 
 
 def brought_here(run: RunDirectory, query: Query) -> list[Stream]:
-    """The last lines of nodes whose logs lie elsewhere, as the controller kept them when the job ended."""
+    """Return streams of the remote nodes' last lines, which the controller saved when the job ended."""
     away = [node for node, here in nodes_told(run).items() if not here and query.node in (None, node)]
     return [
         Stream(node, _from_last_lines(path, query))
@@ -90,7 +89,7 @@ def _from_last_lines(path: Path, query: Query) -> Read:
 
 
 class Stream:
-    """All that one source has, read on from where it was; `failed` says why it gives no more."""
+    """A resumable reader of one log source. `failed` holds the reason if the last read failed."""
 
     def __init__(self, name: str, read: Read) -> None:
         self.name = name
@@ -99,7 +98,7 @@ class Stream:
         self._read = read
 
     def lines(self) -> Iterator[Line]:
-        """Lines that are there now, a batch at a time; the cursors move with each batch."""
+        """Yield the lines that are available now. The cursors advance after each batch."""
         while True:
             try:
                 batch = self._read(self.cursors)
@@ -114,10 +113,10 @@ class Stream:
 
 
 class Story:
-    """What several sources have, by time, each line once.
+    """Merges several streams by time, without duplicates.
 
-    Nodes that share a run directory all have the same lines: those of a worker come from one of them, and from
-    another when that one fails.
+    Nodes that share a run directory return the same lines. Each worker's lines are therefore taken from one
+    stream, and from another only if that one fails.
     """
 
     def __init__(self, streams: list[Stream]) -> None:
@@ -125,11 +124,10 @@ class Story:
         self._tellers: dict[int, Stream] = {}  # by worker
 
     def add(self, stream: Stream) -> None:
-        """One more source."""
         self._streams.append(stream)
 
     def lines(self) -> Iterator[Line]:
-        """All that is there now."""
+        """Yield the lines that are available now, in time order."""
         told = heapq.merge(*map(_signed, self._streams), key=lambda entry: entry[0].time_ns)
         for line, stream in told:
             teller = self._tellers.get(line.worker)
@@ -139,7 +137,7 @@ class Story:
                 yield line
 
     def cursors(self) -> dict[str, int]:
-        """Where each worker's files are to be read on."""
+        """Return the position at which to resume each worker's files."""
         found: dict[str, int] = {}
         for stream in self._streams:
             for name, at in stream.cursors.items():  # "3.stdout"

@@ -1,7 +1,7 @@
-"""What the ranks of a run reported: losses by step, final digests, and what follows from the two of them.
+"""Read and compare the per-step values and final digests that ranks report.
 
-Reads `reports/rank-<r>.jsonl` of a run directory, also while it grows. A step that was computed again has
-several lines; the last one counts.
+The source is `reports/rank-<r>.jsonl` in a run directory, which may still be growing. A recomputed step has
+several lines, and the last one counts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HEAD = ("step", "generation", "worker", "time_s")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """One rank's report of one step (0-based), written as it enters the gate."""
+    """One rank's report of one step (0-based), written when it enters the commit barrier."""
 
     rank: int
     step: int
@@ -43,7 +43,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Final:
-    """One rank's state after the last step: digest over everything protected, and one per tensor."""
+    """Digests of one rank's state after the last step: one of all protected state, and one per tensor."""
 
     rank: int
     step: int
@@ -53,7 +53,7 @@ class Final:
 
 @dataclass(slots=True)
 class Reports:
-    """Everything that was reported, by rank, in the order of writing."""
+    """All reports of a run, by rank, in the order written."""
 
     lines: dict[int, list[Line]] = field(default_factory=dict)
     finals: dict[int, Final] = field(default_factory=dict)
@@ -61,27 +61,27 @@ class Reports:
     unreadable_lines: int = 0
 
     def counted(self, rank: int) -> dict[int, Line]:
-        """The line that counts, by step."""
+        """Return the rank's last report of each step."""
         return {line.step: line for line in self.lines.get(rank, ())}
 
     def ranks(self) -> list[int]:
         return sorted(self.lines)
 
     def step_time_s(self, rank: int) -> float:
-        """How long a rank's steps take of late: a pause among them does not count."""
+        """Return the median of the rank's recent step times, so that a single pause has no effect."""
         times = [line.time_s for line in self.lines[rank]][-12:]
         return median(later - earlier for earlier, later in pairwise(times))
 
 
 class ReportReader:
-    """Reads a run's reports piece by piece: each `poll` returns only what is new."""
+    """Reads a run's reports incrementally."""
 
     def __init__(self, run_dir: Path) -> None:
         self._files = ReportFiles(run_dir)
         self.reports = Reports()
 
     def poll(self) -> list[Line]:
-        """The step lines written since the last call, oldest first."""
+        """Return the step lines written since the last call, oldest first."""
         new = [line for entry in self._files.poll() if (line := self._take(entry)) is not None]
         self.reports.unreadable_lines = self._files.torn_lines
         return sorted(new, key=lambda line: line.time_s)
@@ -102,14 +102,14 @@ class ReportReader:
 
 
 def read_reports(run_dir: Path) -> Reports:
-    """All reports of a run that has ended."""
+    """Read all reports of a finished run."""
     reader = ReportReader(run_dir)
     reader.poll()
     return reader.reports
 
 
 def merge(parts: Iterable[Reports]) -> Reports:
-    """The reports of a job over several nodes as if they were one run's: a rank may have lived on several."""
+    """Merge the reports from several nodes of one job. A rank may have run on more than one node."""
     whole = Reports()
     for part in parts:
         for rank, lines in part.lines.items():
@@ -121,14 +121,14 @@ def merge(parts: Iterable[Reports]) -> Reports:
                 whole.finals[rank] = final
         whole.unreadable_lines += part.unreadable_lines
     for found in (*whole.lines.values(), *whole.commits.values()):
-        # A cut-off node may still write lines of an old generation: those of a newer one count.
+        # A partitioned node may still write lines for an old generation. The newer generation wins.
         found.sort(key=lambda line: (line.generation, line.time_s))
     return whole
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """Two runs held against each other, bit for bit. `difference` names the first one ("" if none)."""
+    """The result of a bit-for-bit comparison of two runs. `difference` is empty if they are identical."""
 
     identical: bool
     steps: int
@@ -137,9 +137,9 @@ class Comparison:
 
 
 def compare(reference: Reports, run: Reports) -> Comparison:
-    """Every value of every step of every rank, then the final digests.
+    """Compare every value of every step and rank, and then the final digests.
 
-    Nothing to compare (no line, or no final digest on some rank) is never "identical".
+    Runs without reports, or without a final digest on some rank, are never identical.
     """
     ranks = reference.ranks()
     steps = min((len(reference.counted(rank)) for rank in ranks), default=0)
@@ -158,15 +158,15 @@ def _bits(values: Mapping[str, float]) -> dict[str, bytes]:
 
 def _first_difference(reference: Reports, run: Reports) -> str:
     if not reference.lines:
-        return "the undisturbed run reported nothing"
+        return "the baseline run reported nothing"
     if reference.ranks() != run.ranks():
-        return f"ranks {reference.ranks()} reported, and {run.ranks()} with the fault"
+        return f"ranks {reference.ranks()} reported in the baseline run, but {run.ranks()} with the fault"
     by_rank = {rank: (reference.counted(rank), run.counted(rank)) for rank in reference.ranks()}
     steps = sorted({step for pair in by_rank.values() for lines in pair for step in lines})
     for step in steps:
         for rank, (ours, theirs) in by_rank.items():
             if step not in ours or step not in theirs:
-                where = "with the fault" if step in ours else "in the undisturbed run"
+                where = "with the fault" if step in ours else "in the baseline run"
                 return f"step {step}, rank {rank}: no report {where}"
             if _bits(ours[step].values) != _bits(theirs[step].values):
                 return f"step {step}, rank {rank}: {dict(ours[step].values)} and {dict(theirs[step].values)}"
@@ -181,12 +181,12 @@ def _first_difference(reference: Reports, run: Reports) -> str:
 
 
 def kill_to_next_new_step_s(reports: Reports, rank: int, killed_at_s: float) -> float | None:
-    """Seconds from a signal to the first new step of whoever plays `rank` afterwards.
+    """Return the seconds from a signal to the first new step of the rank's replacement, or None.
 
-    The clock starts at the signal (unix time, taken just before it is sent). It stops when the rank's
-    replacement has committed, in a newer generation, a step that not every rank had reported before the
-    signal: its update is applied and its block has ended. Where all had reported the step already (it was
-    computed again), it is not new: the clock goes on to the report of the next one. None: no such line.
+    `killed_at_s` is the Unix time just before the signal was sent. The clock stops when the replacement has
+    committed, in a newer generation, a step that not every rank had reported before the signal. By then the
+    update is applied and the step's block has ended. A step that all ranks had reported is recomputed rather
+    than new, so the clock then runs until the next step's report.
     """
     before = {r: {ln.step for ln in lines if ln.time_s <= killed_at_s} for r, lines in reports.lines.items()}
     reported_by_all = set.intersection(*before.values()) if before else set()
@@ -195,7 +195,7 @@ def kill_to_next_new_step_s(reports: Reports, rank: int, killed_at_s: float) -> 
         default=-1,
     )
     later = [line for line in reports.lines.get(rank, ()) if line.generation > generation]
-    # The step that the replacement begins with is new by its commit, not yet by its report at the gate.
+    # The replacement's first step counts when it is committed, not when it is reported at the barrier.
     begun_with = min((line.step for line in later), default=-1)
     candidates = [*reports.commits.get(rank, ()), *(line for line in later if line.step != begun_with)]
     first = min(
@@ -211,11 +211,12 @@ def kill_to_next_new_step_s(reports: Reports, rank: int, killed_at_s: float) -> 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recomputation:
-    """What the reports themselves say about steps computed twice.
+    """Counts of repeated steps, derived from the reports alone.
 
-    `committed_steps_lost`: steps reported again although some rank had already gone on to a later one.
-    `recomputed_steps`: distinct steps that some rank reported in more than one generation;
-    `most_in_a_generation`: how many of them the worst generation computed again.
+    Attributes:
+        committed_steps_lost: Steps reported again after some rank had reached a later step.
+        recomputed_steps: Distinct steps that some rank reported in more than one generation.
+        most_in_a_generation: The largest number of steps that one generation recomputed.
     """
 
     committed_steps_lost: int
@@ -224,7 +225,7 @@ class Recomputation:
 
 
 def recomputation(lines: Iterable[Line]) -> Recomputation:
-    """Count, over all lines of a run, what was computed twice."""
+    """Count the repeated steps in all lines of a run."""
     newest_by_generation: dict[int, int] = {}
     generations: dict[tuple[int, int], set[int]] = {}
     for line in lines:

@@ -1,6 +1,6 @@
-"""Where a node meets the others: endpoints as people write them, and which address of this machine is meant.
+"""Parse endpoints, and resolve host names to addresses of this machine.
 
-A name may stand for several addresses and be of any family. Nothing here listens or speaks.
+A name may resolve to several addresses of any family. Nothing here listens or connects.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from urllib.parse import urlsplit
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address, parse_address
 
-RENDEZVOUS_PORT = 29400  # torchrun's
-MASTER_PORT = 29500  # torchrun's, of --master-port
+RENDEZVOUS_PORT = 29400  # torchrun's default
+MASTER_PORT = 29500  # torchrun's default for --master-port
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A host (name or address) and a port; port 0: any free one.
+    """A host (name or address) and a port. Port 0 means any free port.
 
-    `named`: by the user, so a certificate shown there must be for the host. A node that has taken the controller's place
-    is known by its address.
+    `named` is true if the user gave the host, in which case its TLS certificate must match it. It is false
+    after a failover, when the controller is known only by its address.
     """
 
     host: str
@@ -37,7 +37,10 @@ class Endpoint:
 
 
 def parse_endpoint(text: str, default_port: int = RENDEZVOUS_PORT) -> Endpoint:
-    """HOST:PORT, HOST, [V6]:PORT or a bare IPv6 address. Raises ValueError, in words that follow a flag's name."""
+    """Parse HOST:PORT, HOST, [V6]:PORT or a bare IPv6 address.
+
+    Raises ValueError with a message that is meant to follow the flag's name.
+    """
     text = text.strip()
     wrong = ValueError(f"must be HOST:PORT (an IPv6 address in brackets), not {text!r}")
     bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text
@@ -62,7 +65,7 @@ def _parsed(text: str, wrong: ValueError) -> tuple[str, int]:
 
 
 def parse_join(text: str) -> tuple[Endpoint, bool | None]:
-    """What --join names: HOST:PORT, or a URL, whose scheme says whether it speaks TLS (None: not said)."""
+    """Parse --join (HOST:PORT or a URL). Also return whether the scheme uses TLS; None without a scheme."""
     tls: bool | None = None
     if "://" in text:
         parts = urlsplit(text)
@@ -70,13 +73,13 @@ def parse_join(text: str) -> tuple[Endpoint, bool | None]:
         if parts.scheme not in schemes or not parts.netloc or parts.path not in ("", "/", "/agent"):
             raise ValueError(f"must be HOST:PORT or http://HOST:PORT, not {text!r}")
         if parts.username is not None or parts.query:
-            raise ValueError("must not carry a token or anything else: --token-file names the token's file")
+            raise ValueError("must not contain credentials or a query: pass the token with --token-file")
         text, tls = parts.netloc, schemes[parts.scheme]
     return parse_endpoint(text), tls
 
 
 def is_address(text: str) -> bool:
-    """Whether this is an IPv4 or IPv6 address and no name."""
+    """Return whether the text is an IPv4 or IPv6 address rather than a name."""
     try:
         ipaddress.ip_address(text.partition("%")[0])
     except ValueError:
@@ -85,30 +88,32 @@ def is_address(text: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """0.0.0.0 and [::]: every address of the machine."""
+    """Return whether the host is 0.0.0.0 or ::."""
     return is_address(host) and ipaddress.ip_address(host.partition("%")[0]).is_unspecified
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach that address; False for a name."""
+    """Return whether the host is a loopback address. False for any name."""
     return is_address(host) and ipaddress.ip_address(host.partition("%")[0]).is_loopback
 
 
 def addresses_of(host: str) -> list[tuple[socket.AddressFamily, tuple[object, ...]]]:
-    """All addresses of a name, as sockets take them (port 0), those that others can reach first. Raises OSError."""
+    """Resolve a host to socket addresses with port 0, loopback addresses last. Raises OSError."""
     found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     unique = dict.fromkeys((family, address) for family, _, _, _, address in found)
     return sorted(unique, key=lambda one: is_loopback(str(one[1][0])))
 
 
 def own_address(host: str, flag: str) -> str:
-    """The address of this machine that `host` stands for. Raises UsageError when it is none of this machine's."""
+    """Resolve `host` to an address of this machine. Raises UsageError if it has none."""
     if is_wildcard(host):
-        raise UsageError(f"{flag} {host} is no address that others could reach: name one of this machine's")
+        raise UsageError(
+            f"{flag} {host} is not an address that other nodes can reach: use one of this machine's addresses"
+        )
     try:
         candidates = addresses_of(host)
     except OSError:
-        raise UsageError(f"{flag} {host} is neither an address nor a name that is known here") from None
+        raise UsageError(f"{flag} {host} is neither an address nor a resolvable name") from None
     for family, address in candidates:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             try:
@@ -119,11 +124,11 @@ def own_address(host: str, flag: str) -> str:
     shown = ", ".join(str(address[0]) for _, address in candidates)
     what = f"{host} ({shown})" if shown != host else host
     raise UsageError(
-        f"{flag} {what} is no address of this machine: workers listen there, so an outside address of a "
-        "translating router (NAT) cannot serve"
+        f"{flag} {what} is not an address of this machine: workers must listen on it, so the external "
+        "address of a NAT router does not work"
     )
 
 
 def node_name(address: str) -> str:
-    """What a node is called that was given no name: "node-10.0.0.7", "node-fe80--1-eth0", "node-1" for ::1."""
+    """Return the default node name, such as "node-10.0.0.7", "node-fe80--1-eth0", or "node-1" for ::1."""
     return "node-" + address.replace(":", "-").replace("%", "-").strip("-")

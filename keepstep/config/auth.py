@@ -1,8 +1,7 @@
-"""The job's token: from a file or the environment, never from an argument, which everybody on a machine can read.
+"""Load and validate the job token and the TLS certificates.
 
-Who gives none on one node gets a random one. It does not know who shows the token to whom.
-
-Who may take part in a job: the token and the certificates that the user gave, checked as a whole.
+The token comes from a file or the environment, never from an argument, which other users could read. A
+single-node job without a token gets a random one.
 """
 
 from __future__ import annotations
@@ -28,71 +27,79 @@ HOW_TO_MAKE_ONE = "(umask 077; openssl rand -base64 32 > token)"
 def find_token(
     argument: str | None, from_settings: Path | None, environ: MutableMapping[str, str]
 ) -> str | None:
-    """The token that was given, or None. Takes the variable away, so that no process started later shows it.
+    """Return the configured token, or None.
 
-    `argument`: --token-file as typed; `from_settings`: the same out of the environment or the settings file.
-    Raises UsageError, in one line that never shows a token.
+    Removes the token's variable from `environ`, so that child processes do not inherit it.
+
+    Args:
+        argument: The text of --token-file, if it was on the command line.
+        from_settings: The resolved token file, from the flag, the environment or the settings file.
+
+    Raises:
+        UsageError: If the token is invalid. The message never includes it.
     """
     direct = environ.pop(TOKEN_VARIABLE, None)
     if argument is None and direct is not None:
         if environ.get(FILE_VARIABLE):
-            raise UsageError(f"{TOKEN_VARIABLE} and {FILE_VARIABLE} are both set: one of them says the token")
+            raise UsageError(f"{TOKEN_VARIABLE} and {FILE_VARIABLE} are both set: unset one of them")
         return check_token(direct, TOKEN_VARIABLE)
     return None if from_settings is None else read_token_file(from_settings)
 
 
 def read_token_file(path: Path) -> str:
-    """The token in a file that nobody but its owner can read. Raises UsageError."""
+    """Read a token from a file that only its owner can read. Raises UsageError."""
     return check_token(read_secret(path, "the token file"), f"the token file {path}")
 
 
 def read_secret(path: Path, what: str) -> str:
-    """The text of a small file that nobody but its owner can read. `what` names it. Raises UsageError."""
+    """Read a small file that only its owner can read. Raises UsageError, which calls the file `what`."""
     try:
-        # Looked at and read through one descriptor: what was checked is what is read.
+        # Check and read through one descriptor, so that the file cannot be swapped in between.
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), encoding="utf-8") as file:
             about = os.fstat(file.fileno())
             if not stat.S_ISREG(about.st_mode):
-                raise UsageError(f"{what} {path} is no file")
+                raise UsageError(f"{what} {path} is not a regular file")
             if about.st_mode & 0o077:
                 mode = stat.S_IMODE(about.st_mode)
                 raise UsageError(f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}")
             if about.st_uid not in (os.geteuid(), 0):
-                raise UsageError(f"{what} {path} belongs to another user (number {about.st_uid})")
+                raise UsageError(f"{what} {path} belongs to another user (UID {about.st_uid})")
             text = file.read(MOST_CHARACTERS + 3)
     except OSError as error:
         raise UsageError(f"{what} {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise UsageError(f"{what} {path} does not hold text") from None
+        raise UsageError(f"{what} {path} is not a text file") from None
     return text
 
 
 def check_token(text: str, source: str) -> str:
-    """A token without the white space around it. Raises UsageError for one that is no secret."""
+    """Return the token without surrounding whitespace. Raises UsageError if it is too short or malformed."""
     token = text.strip()
     if not token:
-        raise UsageError(f"{source} is empty: make a token with {HOW_TO_MAKE_ONE}")
+        raise UsageError(f"{source} is empty: create a token with {HOW_TO_MAKE_ONE}")
     if len(token) < LEAST_CHARACTERS:
         raise UsageError(
-            f"{source} holds a token of {len(token)} characters, at least {LEAST_CHARACTERS} are needed: "
-            f"make one with {HOW_TO_MAKE_ONE}"
+            f"{source} has a token of {len(token)} characters, but at least {LEAST_CHARACTERS} are "
+            f"required: create one with {HOW_TO_MAKE_ONE}"
         )
     if len(token) > MOST_CHARACTERS or not token.isascii() or not all(33 <= ord(c) < 127 for c in token):
-        raise UsageError(f"{source} must hold one line of at most {MOST_CHARACTERS} plain characters")
+        raise UsageError(
+            f"{source} must contain one line of at most {MOST_CHARACTERS} printable ASCII characters"
+        )
     return token
 
 
 def token_is_missing(why: str) -> UsageError:
-    """The line that says how to give a token."""
+    """Return an error that explains how to provide a token."""
     return UsageError(
-        f"{why} needs a token that all nodes share: make one with {HOW_TO_MAKE_ONE}, give it to every node "
-        f"as --token-file token (or {TOKEN_VARIABLE} in the environment)"
+        f"{why} needs a token that all nodes share: create one with {HOW_TO_MAKE_ONE} and pass it to "
+        f"every node as --token-file token (or {TOKEN_VARIABLE} in the environment)"
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trust:
-    """`token`: None when none was given. `tls`: None when connections are plain."""
+    """A node's credentials. `token` is None if none was given, and `tls` is None without TLS."""
 
     token: str | None
     tls: TlsFiles | None
@@ -104,7 +111,7 @@ class Trust:
 def choose_trust(
     given: Mapping[str, str | None], settings: Mapping[str, Any], environ: MutableMapping[str, str]
 ) -> Trust:
-    """Read and check them. Raises UsageError."""
+    """Load and validate the credentials. Raises UsageError."""
     token = find_token(given.get("token_file"), settings["token_file"], environ)
     return Trust(token=token, tls=choose_tls(settings))
 
@@ -112,26 +119,26 @@ def choose_trust(
 def choose_controller(
     given: Mapping[str, str | None], settings: Mapping[str, Any], environ: MutableMapping[str, str]
 ) -> tuple[Endpoint, Trust]:
-    """Whom --join names, and what is shown to it; the token is there. Raises UsageError."""
+    """Return the --join endpoint and its credentials, which always include a token. Raises UsageError."""
     try:
         endpoint, tls_said = parse_join(given["join"] or "")
     except ValueError as error:
         raise UsageError(f"--join {error}") from None
     trust = choose_trust(given, settings, environ)
     if tls_said and trust.tls is None:
-        raise UsageError("--join names https: give --tls-cert, --tls-key and --tls-ca too")
+        raise UsageError("an https URL in --join requires --tls-cert, --tls-key and --tls-ca")
     if tls_said is False and trust.tls is not None:
-        raise UsageError("--join names http, but --tls-cert asks for TLS: write https://")
+        raise UsageError("--join has an http URL, but --tls-cert enables TLS: use https://")
     if trust.token is None:
         raise UsageError(
-            "--join needs the job's token: --token-file FILE (the controller's run directory holds one), "
-            "or KEEPSTEP_JOB_TOKEN in the environment"
+            "--join needs the job's token: use --token-file FILE (there is one in the controller's "
+            "run directory), or set KEEPSTEP_JOB_TOKEN"
         )
     return endpoint, trust
 
 
 def choose_tls(settings: Mapping[str, Any]) -> TlsFiles | None:
-    """All three files, or none: both ends of every connection show a certificate. Raises UsageError."""
+    """Return the TLS files, or None. TLS is mutual, so all three are required. Raises UsageError."""
     names = ("tls_cert", "tls_key", "tls_ca")
     missing = [name for name in names if settings[name] is None]
     if len(missing) == len(names):

@@ -1,6 +1,6 @@
-"""What a controller leaves to the node that takes its place: the job as it was asked for, in words that are read again there.
+"""The failover state: the job configuration that a replacement controller needs.
 
-The ledger says what has happened; here is what it does not say. No secret is among it.
+It complements the ledger, which records only what has happened. It contains no secrets.
 """
 
 from __future__ import annotations
@@ -22,9 +22,16 @@ from keepstep.wire.messages import JobSpec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estate:
-    """`council`: its seats, and which of them is ours now. `policy`: as a file has it. `beside`: the node whose agent and
-    ranks ended with the earlier controller; empty where it was alone. `advertise`: this node's address; `port`: where
-    the earlier one listened; `gone_since_s`: when it was heard last, by this machine's monotonic clock."""
+    """The failover state as read by the elected node.
+
+    Attributes:
+        council: The failover membership, with this node as the leader.
+        policy: The health policy as TOML.
+        beside: The node whose agent and ranks exited with the previous controller; empty if it ran alone.
+        advertise: This node's address.
+        port: The port on which the previous controller listened.
+        gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
+    """
 
     council: Council
     spec: JobSpec
@@ -51,13 +58,13 @@ def kit_of(
 
 
 def read_estate(folder: Path) -> Estate:
-    """What this node's agent has laid down. Raises UsageError."""
+    """Read the failover state that this node's agent wrote. Raises UsageError."""
     try:
         raw = json.loads((folder / ESTATE).read_text())
         kit = raw["kit"]
         spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
-            raise ValueError("it describes no job")
+            raise ValueError("invalid job spec")
         return Estate(
             council=Council(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
             spec=spec,
@@ -70,6 +77,4 @@ def read_estate(folder: Path) -> Estate:
             entries=folder / ENTRIES,
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise UsageError(
-            f"{folder} holds no job that this node could go on with: {in_short(error)}"
-        ) from None
+        raise UsageError(f"{folder} has no usable failover state: {in_short(error)}") from None

@@ -1,4 +1,4 @@
-"""Which health sources run on this node, and what each is told: `--sources` and the `[sources]` table."""
+"""Configuration of this node's health sources, from `--sources` and the `[sources]` table."""
 
 from __future__ import annotations
 
@@ -15,14 +15,20 @@ from keepstep.errors import UsageError
 
 @dataclass(frozen=True, slots=True)
 class SourceOptions:
-    """`names`: those to try. `asked`: the user named them, so what they lack is said. `settings`: by source."""
+    """The selected health sources.
+
+    Attributes:
+        names: The sources to try.
+        asked: Whether the user listed them explicitly, in which case unavailable ones are reported.
+        settings: The settings of each source.
+    """
 
     names: tuple[str, ...] = SOURCES
     asked: bool = False
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, source: str, key: str, default: Any = None) -> Any:
-        """One setting of one source."""
+        """Return one setting of one source."""
         return self.settings.get(source, {}).get(key, default)
 
 
@@ -42,10 +48,10 @@ def _names(value: Any) -> str | None:
     fine = isinstance(value, dict) and all(
         isinstance(kind, str) and 0 < len(kind) <= 64 for kind in value.values()
     )
-    return None if fine else "must be a table: the metric's name = what the signal is to be called"
+    return None if fine else "must be a table that maps metric names to signal names"
 
 
-# What [sources.NAME] may hold: key -> what is wrong with a value, or None.
+# The keys of each [sources.NAME] table, with validators that return an error message or None.
 TABLE: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
     "host": {},
     "kernel": {"file": _text, "gpus": _text},
@@ -65,7 +71,7 @@ def choose_sources(
     environ: Mapping[str, str],
     directory: Path,
 ) -> SourceOptions:
-    """Resolve and check. Raises UsageError with one line."""
+    """Resolve and validate the source options. Raises UsageError."""
     named: tuple[str, ...] = settings["sources"]
     table = _table(given.get("config") or environ.get(CONFIG_VARIABLE), directory)
     if named == ("none",):
@@ -80,7 +86,7 @@ def _table(named: str | None, directory: Path) -> dict[str, dict[str, Any]]:
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8")).get("sources", {})
     except (OSError, ValueError):
-        return {}  # said where the other settings are read
+        return {}  # already reported by settings.resolve
     if not isinstance(content, dict):
         raise UsageError(f"{path}: sources must be a table")
     for source, table in content.items():

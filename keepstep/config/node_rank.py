@@ -23,10 +23,10 @@ _locks: dict[str, socket.socket] = {}
 
 
 def find_node_rank(endpoint: Endpoint, nnodes: int, environ: Mapping[str, str], *, binds: bool) -> int | None:
-    """This node's rank; None for a node that joins without one and is ordered by its name.
+    """Return this node's rank, or None if it joins without one and is ordered by its name.
 
     Args:
-        binds: --bind was given, so the endpoint may be a service address that no node owns.
+        binds: Whether --bind was given, so the endpoint may be a service address that no node owns.
     """
     index = _scheduler_index(nnodes, environ)
     try:
@@ -40,7 +40,7 @@ def find_node_rank(endpoint: Endpoint, nnodes: int, environ: Mapping[str, str], 
 
 
 def unique_name(name: str, job: str) -> str:
-    """`name`, with a suffix if another launcher of the job on this machine uses it. Raises UsageError."""
+    """Return `name`, with a suffix if another local launcher of the job uses it. Raises UsageError."""
     for number in range(1, MAX_LAUNCHERS + 1):
         candidate = name if number == 1 else f"{name}-{number}"
         if _lock(f"node {job} {candidate}"):

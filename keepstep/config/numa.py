@@ -12,7 +12,7 @@ Cpus = frozenset[int]
 
 
 def bindings(mode: str | None, slots: int, say: Callable[[str, str], None]) -> Mapping[int, Cpus]:
-    """Slot -> CPUs on this machine. Slots that cannot be bound are left out, with a warning."""
+    """Return the CPUs of each slot. Slots that cannot be bound are omitted, with a warning."""
     if mode is None:
         return {}
     from keepstep.monitor.gpus import cards
@@ -31,7 +31,7 @@ def bindings(mode: str | None, slots: int, say: Callable[[str, str], None]) -> M
 def cpus_by_slot(
     mode: str, cards: Sequence[Card], visible: tuple[str, ...] | None, allowed: Cpus, sysfs: Path
 ) -> dict[int, Cpus]:
-    """The allowed CPUs for each visible GPU. Raises OSError or ValueError if sysfs cannot be read."""
+    """Return the allowed CPUs for each visible GPU. Raises OSError or ValueError if sysfs is unreadable."""
     slots_by_node: dict[int, list[int]] = {}
     for card in cards:
         slot, _ = slot_of(card, len(cards), visible)

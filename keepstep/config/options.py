@@ -1,4 +1,4 @@
-"""What one `keepstep run` or `keepstep controller` was asked for, checked as a whole: the script is there, the numbers fit together."""
+"""Resolve and cross-check the options of `keepstep run`, `controller` and `agent`."""
 
 from __future__ import annotations
 
@@ -39,10 +39,12 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """What this machine offers.
+    """The options of this machine's agent.
 
-    `advertise`: as the user named it; None: the address that leads to the controller. `name`: None makes it
-    from that address (a machine's own name is no identity: images are cloned, and one may run two agents).
+    Attributes:
+        name: The node name, or None to derive it from the address. The host name is not used, because
+            cloned images share it and one machine may run two agents.
+        advertise: The address given by the user, or None for the one that routes to the controller.
     """
 
     name: str | None
@@ -68,11 +70,14 @@ class NodeOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """Everything that `keepstep run` and `keepstep controller` need, resolved and checked.
+    """The validated options of `keepstep run` and `keepstep controller`.
 
-    `endpoint`: where nodes find the controller; None for a job on this machine alone. `bind`: where the
-    controller listens. `node`: this machine's part; None where only the controller runs. `job_named`: the user
-    gave the job its name. `estate`: of the controller whose place this one takes.
+    Attributes:
+        job_named: Whether the user chose the job name.
+        endpoint: Where nodes reach the controller; None for a single-node job.
+        bind: Where the controller listens.
+        node: The options of the local agent; None if only the controller runs.
+        estate: The failover state, if this controller replaces a failed one.
     """
 
     script: str
@@ -121,12 +126,12 @@ class RunOptions:
 
     @property
     def outlived(self) -> bool:
-        """Whether there may be workers that outlive this process: then another one can take the run up."""
+        """Whether workers may outlive this process, so that another controller can resume the job."""
         return self.node is None or self.endpoint is not None
 
     @property
     def joins(self) -> bool:
-        """Whether the controller is another node's."""
+        """Whether the controller runs on another node."""
         return self.node_rank > 0
 
 
@@ -141,11 +146,11 @@ def choose(
     directory: Path,
     controller_only: bool = False,
 ) -> RunOptions:
-    """Resolve and check. Raises UsageError with one line about the first thing that is wrong."""
+    """Resolve and validate the options. Raises UsageError for the first problem."""
     settings = resolve(given, environ, directory, given.get("config"))
     command = "controller" if controller_only else "run"
     if both:
-        raise UsageError("--module and --no-python exclude each other")
+        raise UsageError("--module and --no-python are mutually exclusive")
     if not script:
         raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
     if not controller_only:  # a controller's machine need not have the script
@@ -233,11 +238,11 @@ def _grace_s(settings: Mapping[str, Any], default_s: float) -> float:
 def _meeting(
     settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int, environ: Mapping[str, str]
 ) -> tuple[Endpoint | None, int | None]:
-    """Where the nodes meet and which of them this is; torchrun's static flags serve as well."""
+    """Return the rendezvous endpoint and this node's rank. torchrun's static flags are accepted too."""
     endpoint, node_rank = settings["rdzv_endpoint"], settings["node_rank"]
     spare = settings["spare_node"] or (node_rank or 0) >= nnodes
     if nnodes == 1 and not spare:
-        return settings["bind"], 0  # other nodes may still offer spares to one that listens
+        return settings["bind"], 0  # with --bind, other nodes can still join as spares
     if endpoint is None and given.get("master_addr") is not None:
         port = given.get("master_port") or str(MASTER_PORT)
         try:
@@ -249,11 +254,11 @@ def _meeting(
             f"--nnodes {nnodes} needs --rdzv-endpoint HOST:PORT: the address of node 0, the same on every node"
         )
     if endpoint.port == 0:
-        raise UsageError("--rdzv-endpoint needs a port that every node knows, not 0")
+        raise UsageError("--rdzv-endpoint needs a fixed port, not 0")
     if node_rank is None and not settings["spare_node"]:
         node_rank = find_node_rank(endpoint, nnodes, environ, binds=settings["bind"] is not None)
     if node_rank == 0 and settings["spare_node"]:
-        raise UsageError("node 0 hosts ranks: --spare-node belongs to the others")
+        raise UsageError("node 0 must run ranks: use --spare-node on other nodes only")
     return endpoint, node_rank
 
 
@@ -273,10 +278,11 @@ def _node(
     spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"]
     if alone and per_node + spares > slots:
         raise UsageError(
-            f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} slots, --slots gives {slots}"
+            f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} "
+            f"slots, but --slots is {slots}"
         )
     if not spare and per_node > slots:
-        raise UsageError(f"{per_node} ranks a node need {per_node} slots, --slots gives {slots}")
+        raise UsageError(f"{per_node} ranks per node need {per_node} slots, but --slots is {slots}")
     own = {} if alone else {"host": short_host()}
     if not alone and node_rank is not None:
         own["node_rank"] = str(node_rank)
@@ -308,10 +314,10 @@ def _node(
 def choose_agent(
     given: Mapping[str, str | None], *, environ: MutableMapping[str, str], directory: Path
 ) -> tuple[NodeOptions, Endpoint]:
-    """What `keepstep agent` needs. Raises UsageError with one line about the first thing that is wrong."""
+    """Resolve and validate the options of `keepstep agent`. Raises UsageError for the first problem."""
     settings = resolve(given, environ, directory, given.get("config"))
     if not given.get("join"):
-        raise UsageError("which controller? keepstep agent --join HOST:PORT [OPTIONS]")
+        raise UsageError("--join is required: keepstep agent --join HOST:PORT [OPTIONS]")
     endpoint, trust = choose_controller(given, settings, environ)
     sources = choose_sources(settings, given, environ, directory)
     host = short_host()
@@ -339,13 +345,13 @@ def choose_agent(
 
 
 def short_host() -> str:
-    """This machine's name as a label, for people: nothing goes by it."""
+    """Return the host name as a label value. It is informational only."""
     name = "".join(c if c.isascii() and (c.isalnum() or c in "-_.") else "-" for c in socket.gethostname())
     return name[:64] or "unknown"
 
 
 def format_host(host: str) -> str:
-    """With brackets round an IPv6 address."""
+    """Put brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
@@ -354,7 +360,7 @@ def _stays_here(bind: Endpoint) -> bool:
 
 
 def make_job_name(script: str) -> str:
-    """Tells runs apart and sorts by time: train-20261130-221500-3f2a."""
+    """Return a unique job name that sorts by time, such as train-20261130-221500-3f2a."""
     stem = (
         "".join(c if c.isascii() and c.isalnum() else "-" for c in Path(script).stem).strip("-")[:32] or "job"
     )

@@ -25,7 +25,7 @@ Parse = Callable[[str], Any]
 
 
 def whole(least: int, most: int = 1_000_000) -> Parse:
-    """A whole number within bounds."""
+    """Return a parser for an integer between `least` and `most`."""
 
     def parse(text: str) -> int:
         try:
@@ -42,7 +42,7 @@ def whole(least: int, most: int = 1_000_000) -> Parse:
 
 
 def seconds(text: str) -> float:
-    """A span of time in seconds, not negative."""
+    """Parse a non-negative number of seconds."""
     try:
         number = float(text)
     except ValueError:
@@ -53,7 +53,7 @@ def seconds(text: str) -> float:
 
 
 def duration(text: str) -> float:
-    """Seconds, or a duration with units such as 10min."""
+    """Parse seconds, or a duration with units such as 10min."""
     try:
         return seconds(str(duration_s(text, "")) if text.strip()[-1:].isalpha() else text)
     except (UsageError, ValueError):
@@ -61,14 +61,14 @@ def duration(text: str) -> float:
 
 
 def timeouts(text: str) -> dict[str, float]:
-    """Seconds by name, from a list such as members=30min,vote=300."""
+    """Parse a list such as members=30min,vote=300 into seconds by name."""
     found: dict[str, float] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals or name not in RULES:
             raise ValueError(f"must be NAME=DURATION pairs with names from {', '.join(RULES)}, not {part!r}")
         if name in found:
-            raise ValueError(f"names {name} twice")
+            raise ValueError(f"lists {name} twice")
         found[name] = duration(value)
         if not 0 < found[name] <= MAX_TIMEOUT_S:
             raise ValueError(f"must be above 0 and at most {MAX_TIMEOUT_S:.0f} seconds, not {part!r}")
@@ -76,7 +76,7 @@ def timeouts(text: str) -> dict[str, float]:
 
 
 def one_of(*choices: str) -> Parse:
-    """One of a few words."""
+    """Return a parser that accepts only these choices."""
 
     def parse(text: str) -> str:
         if text not in choices:
@@ -87,7 +87,7 @@ def one_of(*choices: str) -> Parse:
 
 
 def size(text: str) -> int:
-    """Bytes, with an optional KiB, MiB or GiB (K, M, G)."""
+    """Parse a byte count with an optional unit: KiB, MiB or GiB (or K, M, G)."""
     units = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
     digits = text.strip().lower().removesuffix("b").removesuffix("i").strip()
     unit = digits[-1:] if digits[-1:].isalpha() else ""
@@ -98,14 +98,14 @@ def size(text: str) -> int:
 
 
 def partition(text: str) -> str:
-    """The name of a Slurm partition."""
+    """Parse the name of a Slurm partition."""
     if not text or not all(c.isalnum() or c in "-_." for c in text) or text.startswith("-"):
         raise ValueError(f"must be the name of a partition, not {text!r}")
     return text
 
 
 def modules(text: str) -> str:
-    """Names of Python modules, separated by commas."""
+    """Parse comma-separated Python module names."""
     names = [name.strip() for name in text.split(",") if name.strip()]
     for name in names:
         if not all(part.isidentifier() for part in name.split(".")):
@@ -114,7 +114,7 @@ def modules(text: str) -> str:
 
 
 def signal_name(text: str) -> signal.Signals:
-    """A signal that a process can be sent and can catch, with or without SIG."""
+    """Parse the name of a catchable signal, with or without SIG."""
     name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
     if name not in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
         raise ValueError(f"must be TERM, INT, HUP, QUIT, USR1 or USR2, not {text!r}")
@@ -122,7 +122,7 @@ def signal_name(text: str) -> signal.Signals:
 
 
 def signal_names(text: str) -> tuple[signal.Signals, ...]:
-    """Comma-separated signals that a launcher can forward, with or without SIG."""
+    """Parse comma-separated signals that a launcher can forward, with or without SIG."""
     found = []
     for part in text.split(","):
         name = "SIG" + part.strip().upper().removeprefix("SIG")
@@ -133,7 +133,7 @@ def signal_names(text: str) -> tuple[signal.Signals, ...]:
 
 
 def record_size(text: str) -> int:
-    """A record's limit."""
+    """Parse the size limit of a state record."""
     value = size(text)
     if not 4096 <= value <= MOST_RECORD_BYTES:
         raise ValueError(f"must be between 4KiB and 8MiB, not {text}")
@@ -141,13 +141,13 @@ def record_size(text: str) -> int:
 
 
 def ranks_per_node(text: str) -> int:
-    """torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
+    """Parse torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
     if text in ("cpu", "gpu", "auto"):
         from keepstep.config.gpu_count import visible_gpus  # too slow to import for --help
 
         gpus = 0 if text == "cpu" else visible_gpus()
         if text == "gpu" and not gpus:
-            raise ValueError("is gpu, but this machine shows no NVIDIA GPU")
+            raise ValueError("is gpu, but no NVIDIA GPU is visible on this machine")
         return gpus or len(os.sched_getaffinity(0))
     try:
         return int(whole(1, MAX_RANKS)(text))
@@ -156,7 +156,7 @@ def ranks_per_node(text: str) -> int:
 
 
 def streams(text: str) -> str:
-    """torchrun's -t and -r: 0..3 for all, or SLOT:STREAMS pairs such as 0:1,1:3."""
+    """Parse torchrun's -t and -r: 0 to 3 for all slots, or SLOT:STREAMS pairs such as 0:1,1:3."""
     parts = text.split(",")
     for part in parts:
         slot, colon, value = part.rpartition(":")
@@ -170,22 +170,22 @@ def streams(text: str) -> str:
 
 
 def nodes(text: str) -> int:
-    """torchrun's --nnodes, as far as it is one number."""
+    """Parse torchrun's --nnodes. An elastic MIN:MAX range is rejected."""
     least, colon, most = text.partition(":")
     if colon and least.strip() != most.strip() and least.strip().isdecimal() and most.strip().isdecimal():
         raise ValueError(
-            f"is {text}: give one number, since the world never shrinks or grows (a lost node is replaced by spares)"
+            f"must be a single number, not {text}: the world size is fixed, and spares replace a lost node"
         )
     return int(whole(1, MAX_RANKS)(least.strip() if colon else text))
 
 
 def endpoint(text: str) -> Endpoint:
-    """HOST:PORT; torchrun's port when there is none."""
+    """Parse HOST:PORT. The port defaults to torchrun's."""
     return parse_endpoint(text)
 
 
 def labels(text: str) -> dict[str, str]:
-    """rack=r1,zone=a: what placement goes by."""
+    """Parse placement labels such as rack=r1,zone=a."""
     found: dict[str, str] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         key, equals, value = (piece.strip() for piece in part.partition("="))
@@ -193,17 +193,17 @@ def labels(text: str) -> dict[str, str]:
         if not equals or not key or not value or not plain or max(len(key), len(value)) > 64:
             raise ValueError(f"must be KEY=VALUE pairs such as rack=r1,zone=a, not {part!r}")
         if found.setdefault(key, value) != value:
-            raise ValueError(f"names {key} twice")
+            raise ValueError(f"lists {key} twice")
     return found
 
 
 def node_name(text: str) -> str:
-    """A node's name is also a file's name, hence as plain as a job's."""
+    """Parse a node name. It is used in file names, so the rules for job names apply."""
     return job_name(text)
 
 
 def yes_or_no(text: str) -> bool:
-    """A switch in a file or a variable."""
+    """Parse a boolean from the settings file or the environment."""
     words = {
         "1": True,
         "true": True,
@@ -220,7 +220,7 @@ def yes_or_no(text: str) -> bool:
 
 
 def job_name(text: str) -> str:
-    """Part of file names under /dev/shm, hence plain and short."""
+    """Parse a job name. It must be short and simple, because it is used in file names under /dev/shm."""
     if not text or len(text) > 64 or not all(c.isascii() and (c.isalnum() or c in "-_.") for c in text):
         raise ValueError(f"must be 1 to 64 letters, digits, - _ or ., not {text!r}")
     if text.startswith("."):
@@ -229,7 +229,7 @@ def job_name(text: str) -> str:
 
 
 def address(text: str) -> str:
-    """An address or a name of this machine."""
+    """Parse an address or host name of this machine."""
     bare = text.strip().removeprefix("[").removesuffix("]")
     if not bare or any(c.isspace() or c in "/,[]" for c in bare):
         raise ValueError(f"must be an address of this machine, not {text!r}")
@@ -237,17 +237,17 @@ def address(text: str) -> str:
 
 
 def web_address(text: str) -> str:
-    """Where messages are posted to."""
+    """Parse a webhook URL."""
     parts = urlsplit(text)
     if parts.scheme not in ("http", "https") or not parts.hostname or any(c.isspace() for c in text):
         raise ValueError(f"must be an http:// or https:// address, not {text!r}")
     if parts.username is not None or parts.password is not None:
-        raise ValueError("must not hold a name or password: use --webhook-secret-file")
+        raise ValueError("must not contain a user name or password: use --webhook-secret-file")
     return text
 
 
 def sources(text: str) -> tuple[str, ...]:
-    """Health sources by name; auto: all whose needs are met; none."""
+    """Parse a list of health sources, "auto" (all that are available) or "none"."""
     names = tuple(filter(None, (part.strip() for part in text.split(","))))
     for name in names:
         if name not in (*SOURCES, "auto", "none"):
@@ -258,7 +258,7 @@ def sources(text: str) -> tuple[str, ...]:
 
 
 def folder(text: str) -> Path:
-    """A path that is not empty."""
+    """Parse a non-empty path."""
     if not text.strip():
         raise ValueError("must name a directory")
     return Path(text).expanduser()

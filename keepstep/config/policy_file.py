@@ -1,7 +1,7 @@
-"""A policy as a TOML file: read with every fault named by its line, and written so that it reads the same again.
+"""Read and write a health policy as TOML. Errors are reported with line numbers.
 
-A file's rules come before the built-in ones, one of the same name takes its place; `defaults = false` leaves
-only the file's own.
+A file's rules precede the built-in ones, except that a rule with a built-in name replaces that rule. With
+`defaults = false`, only the file's rules apply.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ _RULE = re.compile(r"\s*\[\[\s*rule\s*\]\]")
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What is wrong, and in which line of the file."""
+    """An error in a policy file, with its line number."""
 
     line: int
     text: str
 
 
 def read_policy(path: Path) -> Policy:
-    """Raises UsageError, in one line that names the first fault."""
+    """Read a policy file. Raises UsageError for its first error."""
     policy, faults = check_policy(read_text(path))
     if policy is None:
         more = f" (and {len(faults) - 1} more: keepstep policy check {path})" if len(faults) > 1 else ""
@@ -45,19 +45,19 @@ def read_policy(path: Path) -> Policy:
 
 
 def read_text(path: Path) -> str:
-    """The file's text. Raises UsageError when it cannot be one."""
+    """Read a policy file's text. Raises UsageError if it is unreadable or too large."""
     try:
         with path.open("rb") as file:
             data = file.read(MOST_BYTES + 1)
         if len(data) > MOST_BYTES:
-            raise UsageError(f"{path} is larger than {MOST_BYTES >> 20} MiB: not a policy")
+            raise UsageError(f"{path} is larger than {MOST_BYTES >> 20} MiB, the limit for a policy file")
         return data.decode()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"cannot read {path}: {in_short(error)}") from None
 
 
 def check_policy(text: str) -> tuple[Policy | None, list[Fault]]:
-    """The policy, or everything that is wrong with it in the order of its lines."""
+    """Parse a policy. If it is invalid, return None and all errors in line order."""
     try:
         content = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
@@ -68,14 +68,14 @@ def check_policy(text: str) -> tuple[Policy | None, list[Fault]]:
     faults = [*_top_faults(content, lines)]
     tables = content.get("rule", [])
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
-        return None, [*faults, Fault(lines.of(None, "rule"), "each rule begins with [[rule]]")]
+        return None, [*faults, Fault(lines.of(None, "rule"), "each rule must begin with [[rule]]")]
     rules: list[Rule] = []
     names: dict[str, int] = {}
     for index, table in enumerate(tables):
         wrong = list(_rule_faults(table, index, lines))
         name = table.get("name")
         if isinstance(name, str) and name in names:
-            text_ = f"two rules are called {name!r}: the first is in line {names[name]}"
+            text_ = f"two rules are named {name!r}: the first is on line {names[name]}"
             wrong.append(Fault(lines.of(index, "name"), text_))
         elif isinstance(name, str):
             names[name] = lines.of(index, "name")
@@ -98,21 +98,21 @@ def check_policy(text: str) -> tuple[Policy | None, list[Fault]]:
 
 
 def lines_of_rules(text: str) -> dict[str, int]:
-    """The line of each rule's name, in a file that is valid."""
+    """Return the line of each rule's name in a valid file."""
     lines = _Lines(text)
     tables = tomllib.loads(text).get("rule", [])
     return {table["name"]: lines.of(index, "name") for index, table in enumerate(tables)}
 
 
 def write_policy(policy: Policy) -> str:
-    """The whole policy as TOML; only what differs from a rule's defaults is written."""
+    """Return the whole policy as TOML, omitting rule fields that have their default value."""
     # fmt: off
     parts = [
-        "# What is done about health signals. The first rule that matches and has held long enough decides.",
+        "# Health policy. The first rule that matches, and has matched for long enough, decides the " "action.",
         f"dry_run = {json.dumps(policy.dry_run)}",
         f"spares_per_hour = {policy.spares_per_hour}",
         f"moves_per_rank_per_hour = {policy.moves_per_rank_per_hour}",
-        "defaults = false  # the rules below are all there are; true: the built-in ones follow them",
+        "defaults = false  # use only the rules below; true appends the built-in rules",
     ]
     # fmt: on
     for rule in policy.rules:
@@ -137,7 +137,7 @@ def _top_faults(content: Mapping[str, Any], lines: _Lines) -> Iterator[Fault]:
         if key == "rule":
             continue
         if key not in TOP:
-            yield Fault(line, f"unknown setting {key!r}: there are {', '.join(TOP)} and [[rule]]")
+            yield Fault(line, f"unknown setting {key!r}: valid settings are {', '.join(TOP)} and [[rule]]")
         elif TOP[key] is bool and not isinstance(value, bool):
             yield Fault(line, f"{key} must be true or false")
         elif TOP[key] is int and (type(value) is not int or not 0 <= value <= 1_000_000):
@@ -155,9 +155,9 @@ def _rule_faults(table: Mapping[str, Any], index: int, lines: _Lines) -> Iterato
 
 
 def _value_fault(key: str, value: Any) -> str | None:
-    """What is wrong with one value of a rule, by its kind alone."""
+    """Check the type of one rule field. Return an error message, or None."""
     if key not in RULE_KEYS:
-        return f"unknown setting {key!r}: there are {', '.join(RULE_KEYS)}"
+        return f"unknown setting {key!r}: valid settings are {', '.join(RULE_KEYS)}"
     if key == "action":
         acts = [act.value for act in Act]
         return None if value in acts else f"action must be one of {', '.join(acts)}, not {value!r}"
@@ -184,7 +184,7 @@ def _rule(table: Mapping[str, Any]) -> Rule:
 
 
 class _Lines:
-    """Where each key stands: the TOML reader does not tell. Strings over several lines are passed over."""
+    """Finds the line of each key, which tomllib does not report. Multi-line strings are skipped."""
 
     def __init__(self, text: str) -> None:
         self._at: dict[tuple[int | None, str], int] = {}
@@ -201,5 +201,5 @@ class _Lines:
                     quoted = "" if quoted else mark
 
     def of(self, rule: int | None, key: str) -> int:
-        """The line of a key; where it cannot be found, that of its rule."""
+        """Return the line of a key, or the line of its rule if the key is not found."""
         return self._at.get((rule, key)) or self._at.get((rule, "")) or self._at.get((None, "rule")) or 1

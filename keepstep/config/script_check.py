@@ -16,28 +16,28 @@ Launch = Literal["script", "module", "program"]
 
 
 def check_script(script: str, launch: Launch) -> None:
-    """Raises UsageError when there is nothing there that could be started."""
+    """Raise UsageError if the script, module or program cannot be run."""
     if launch == "module":
         _check_module(script)
         return
     if launch == "program":
         if shutil.which(script) is None:
-            raise UsageError(f"there is no program {script} that can be run")
+            raise UsageError(f"there is no executable program {script}")
         return
     path = Path(script)
     if not path.exists():
         raise UsageError(f"there is no script {script}")
     if not path.is_file():
-        raise UsageError(f"{script} is not a file: name the training script")
+        raise UsageError(f"{script} is not a file: pass the path of the training script")
     if not os.access(path, os.R_OK):
         raise UsageError(f"cannot read {script}: permission denied")
 
 
 def _check_module(name: str) -> None:
-    """Finds it as `python -m` does, but imports nothing: a package's own code may be long or loud."""
+    """Locate a module like `python -m`, but without imports, which may be slow or have side effects."""
     top, *parts = name.split(".")
     try:
-        # The worker's directory is on its path, the launcher's need not be.
+        # The working directory is on a worker's sys.path, but not necessarily on the launcher's.
         spec = PathFinder.find_spec(top, [str(Path.cwd())]) or importlib.util.find_spec(top)
     except (ImportError, ValueError):
         spec = None
@@ -52,9 +52,9 @@ def _check_module(name: str) -> None:
                 f"there is no module {name}: {'.'.join([top, *parts[: depth - 1]])} has no {part}"
             )
         if is_file and not _has_module(folders, "__init__"):
-            folders = []  # a file beats a folder that is no regular package
+            folders = []  # a module takes precedence over a namespace package
     if folders and not _has_module(folders, "__main__"):
-        raise UsageError(f"{name} is a package without __main__: name the module in it that trains")
+        raise UsageError(f"{name} is a package without __main__: pass its training module")
 
 
 def _has_module(folders: Iterable[Path], name: str) -> bool:

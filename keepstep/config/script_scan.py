@@ -14,7 +14,7 @@ MAX_SCRIPT_BYTES = 4 << 20
 
 
 def calls_init(script: Path) -> bool:
-    """False also if the file cannot be read or parsed."""
+    """Return whether the script calls `keepstep.init()`; False if it cannot be read or parsed."""
     try:
         if not script.is_file() or script.stat().st_size > MAX_SCRIPT_BYTES:
             return False

@@ -670,7 +670,7 @@ def resolve(
     directory: Path,
     config: str | None = None,
 ) -> dict[str, Any]:
-    """Every setting's value by key. Raises UsageError naming the source of the first wrong one."""
+    """Return the value of every setting by key. Raises UsageError with the source of the first bad value."""
     file, from_file = _read_file(config or environ.get(CONFIG_VARIABLE), directory)
     values: dict[str, Any] = {}
     for setting in (*SETTINGS, *ARGUMENTS_ONLY):
@@ -690,7 +690,7 @@ def resolve(
 
 
 def _read_file(named: str | None, directory: Path) -> tuple[Path, Mapping[str, Any]]:
-    """The `[run]` table of keepstep.toml (or of the file that was named, which must then exist)."""
+    """Read the `[run]` table of keepstep.toml, or of the `named` file, which must exist."""
     path = Path(named) if named else directory / DEFAULT_FILE
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))

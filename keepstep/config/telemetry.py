@@ -1,4 +1,4 @@
-"""What a job tells the outside of itself: metrics without a token, messages about incidents, signed heads of its ledger."""
+"""Options for metrics, the webhook and ledger signing."""
 
 from __future__ import annotations
 
@@ -16,9 +16,13 @@ SECRET_VARIABLE = "KEEPSTEP_WEBHOOK_SECRET"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Telemetry:
-    """`webhook`: where incidents are told, `secret` signs the messages. `open_metrics`: no token from loopback.
+    """A job's telemetry options.
 
-    `signer`: signs the ledger's heads.
+    Attributes:
+        webhook: The URL that receives incident notifications.
+        secret: The secret that signs webhook requests.
+        open_metrics: Whether loopback clients may read metrics without a token.
+        signer: Signs the ledger heads.
     """
 
     webhook: str | None = None
@@ -32,18 +36,16 @@ class Telemetry:
 
 
 def choose_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, str]) -> Telemetry:
-    """Read and check them. Takes the secret's variable away, so that no process started later shows it.
+    """Load and validate the telemetry options. Raises UsageError.
 
-    Raises UsageError.
+    Removes the webhook secret from `environ`, so that child processes do not inherit it.
     """
     direct = environ.pop(SECRET_VARIABLE, None)
     path = settings["webhook_secret_file"]
     if direct is not None and path is not None:
-        raise UsageError(
-            f"{SECRET_VARIABLE} and --webhook-secret-file are both given: one of them says the secret"
-        )
+        raise UsageError(f"{SECRET_VARIABLE} and --webhook-secret-file are both given: use only one")
     if (direct is not None or path is not None) and settings["webhook"] is None:
-        raise UsageError("a secret for the webhook, but no webhook: --webhook URL")
+        raise UsageError("a webhook secret is set but --webhook is missing")
     secret = check_token(direct, SECRET_VARIABLE) if direct is not None else None
     if path is not None:
         secret = read_token_file(path)
@@ -57,7 +59,7 @@ def choose_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, s
 
 
 def choose_metrics(settings: Mapping[str, Any]) -> MetricsAddress | None:
-    """Where this node's agent answers Prometheus; None: nowhere."""
+    """Return where this node's agent serves Prometheus metrics, or None if it does not."""
     if settings["metrics_port"] is None:
         return None
     return MetricsAddress(

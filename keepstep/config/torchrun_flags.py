@@ -13,23 +13,23 @@ from collections.abc import Iterable, Mapping
 from keepstep.config.parsers import whole, yes_or_no
 from keepstep.errors import UsageError
 
-# Flag -> why it has no effect. Said once, the job starts.
+# Ignored flags, each with the reason shown in its warning.
 WITHOUT_EFFECT: Mapping[str, str] = {
-    "rdzv_backend": "ranks meet through the agent's own store",
-    "rdzv_conf": "ranks meet through the agent's own store",
-    "monitor_interval": "a death is seen at once, nothing is polled",
-    "start_method": "every worker is a process of its own",
+    "rdzv_backend": "ranks rendezvous through the agent's own store",
+    "rdzv_conf": "ranks rendezvous through the agent's own store",
+    "monitor_interval": "worker exits are detected immediately, without polling",
+    "start_method": "every worker is a separate process",
     "event_log_handler": "events are kept in the ledger",
     "logs_specs": "use --log-dir, --tee and --redirects",
     "duplicate_stdout_filters": "filter the files under the run directory's logs/",
     "duplicate_stderr_filters": "filter the files under the run directory's logs/",
 }
 
-# What only matters where nodes meet. Without effect on a single one.
+# Rendezvous flags, which a single-node job ignores.
 FOR_SEVERAL_NODES: Mapping[str, str] = {
     "rdzv_endpoint": "the job has one node",
     "master_addr": "the job has one node",
-    "local_addr": "workers of one machine meet on 127.0.0.1",
+    "local_addr": "the workers of a single node connect over 127.0.0.1",
 }
 
 SWITCHES = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
@@ -47,7 +47,7 @@ MASTER_PORTS = range(20_000, 29_000)
 
 
 def with_environment(given: Mapping[str, str | None], environ: Mapping[str, str]) -> dict[str, str | None]:
-    """`given`, with missing flags filled in from PET_ variables. Raises UsageError."""
+    """Return `given` with missing flags filled in from PET_ variables. Raises UsageError."""
     merged = dict(given)
     for key in (*SWITCHES, *VALUES):
         name = f"PET_{key.upper()}"
@@ -67,7 +67,7 @@ def exported(
     signals: Iterable[signal.Signals],
     controller_port: int,
 ) -> dict[str, str]:
-    """The worker variables that follow from the flags. Raises UsageError."""
+    """Return the environment variables that the flags set for workers. Raises UsageError."""
     try:
         port = whole(0, 65_535)(given.get("master_port") or "0")
     except ValueError as error:
@@ -98,7 +98,7 @@ def _free_port(reserved: int) -> int:
 
 
 def check(given: Mapping[str, str | None], *, several_nodes: bool = False) -> list[str]:
-    """One line for every flag without effect."""
+    """Return a warning for each flag that has no effect."""
     ignored = {**WITHOUT_EFFECT, **({} if several_nodes else FOR_SEVERAL_NODES)}
     return [
         f"{_flag(key)} has no effect: {why}" for key, why in ignored.items() if given.get(key) is not None
@@ -106,7 +106,7 @@ def check(given: Mapping[str, str | None], *, several_nodes: bool = False) -> li
 
 
 def ranks_filter(text: str | None) -> frozenset[int] | None:
-    """--local-ranks-filter: the slots whose lines are shown (None: all)."""
+    """Parse --local-ranks-filter into the slots whose output is shown. None means all."""
     if not text:
         return None
     parts = text.split(",")

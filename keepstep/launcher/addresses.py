@@ -9,27 +9,30 @@ from keepstep.errors import UsageError
 
 
 def advertised(options: RunOptions, bound: str) -> str:
-    """The address under which this node's workers are found. Raises UsageError when others could not reach it."""
+    """Return the address that this node's workers advertise. Raises UsageError if it is not reachable."""
     endpoint = options.endpoint
     if endpoint is None or options.node is None:
         return bound
     loops_back = is_loopback(bound) and not is_address(endpoint.host) and endpoint.host != "localhost"
     if loops_back and options.nnodes > 1:
         raise UsageError(
-            f"{endpoint.host} is {bound} on this machine (see /etc/hosts), where no other node can reach it: "
-            "give the machine's address to --rdzv-endpoint, or --bind ADDRESS:PORT here"
+            f"{endpoint.host} resolves to {bound} on this machine (see /etc/hosts), which no other "
+            "node can reach: pass the machine's address to --rdzv-endpoint, or use --bind "
+            "ADDRESS:PORT on this node"
         )
     if options.node.advertise is not None:
         return own_address(options.node.advertise, "--advertise")
     if not is_wildcard(bound):
         return bound
     if is_wildcard(endpoint.host):
-        raise UsageError(f"--bind {options.bind} does not say this node's address: give --advertise ADDRESS")
+        raise UsageError(
+            f"--bind {options.bind} does not determine this node's address: add --advertise ADDRESS"
+        )
     return own_address(endpoint.host, "--rdzv-endpoint")
 
 
 def refuse_taken_ports(node: NodeOptions | None, advertise: str) -> None:
-    """Raises UsageError when the agent could not listen where the command line wants it to."""
+    """Raise UsageError if the agent cannot listen on its configured ports."""
     if node is None:
         return
     asked = [("--peer-port", advertise, node.peer_port)]

@@ -1,7 +1,6 @@
-"""The terminal of `keepstep run`: lines go through a thread, so that a stuck pipe never stops the job.
+"""Console output for `keepstep run`, written by a thread so that a blocked pipe never stalls the job.
 
-With a terminal a small live table stays below the lines; otherwise there are only lines. It does not know
-where lines come from.
+On a terminal, a live status table stays below the output.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _STYLES = {"warning": "yellow", "error": "bold red", "info": "cyan"}
 
 
 class _Descriptor:
-    """A text stream without a buffer or a lock: a thread stuck in it cannot stop the interpreter's exit."""
+    """An unbuffered, lock-free text stream, so that a thread blocked in it cannot delay interpreter exit."""
 
     encoding = "utf-8"
 
@@ -41,7 +40,7 @@ class _Descriptor:
         while data:
             try:
                 data = data[os.write(self._fd, data) :]
-            except BlockingIOError:  # somebody made the shared description non-blocking
+            except BlockingIOError:  # another process set O_NONBLOCK on the shared file description
                 select.select([], [self._fd], [])
         return len(text)
 
@@ -56,7 +55,7 @@ class _Descriptor:
 
 
 class _Logged(logging.Handler):
-    """Passes on what is logged: left to itself, `logging` would write to a pipe that may be stuck."""
+    """Sends log records to the terminal's queue. The default handler could block on a full pipe."""
 
     def __init__(self, say: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)
@@ -67,7 +66,7 @@ class _Logged(logging.Handler):
 
 
 class Terminal:
-    """Prints lines from any thread without ever blocking, warnings of Keepstep's loggers too; `close` writes what waits."""
+    """Prints lines from any thread without blocking, including warnings from Keepstep's loggers."""
 
     def __init__(
         self,
@@ -77,7 +76,7 @@ class Terminal:
         draw: Callable[[], RenderableType] | None = None,
         progress: Callable[[], str] | None = None,
     ) -> None:
-        """`draw` makes the live table (used on a terminal only), `progress` one line (used without)."""
+        """On a terminal, `draw` builds the live table. Otherwise `progress` returns a status line."""
         self._out = _Descriptor(out or sys.stdout)
         self._err = _Descriptor(err or sys.stderr)
         self._draw = draw if self._out.isatty() else None
@@ -92,26 +91,26 @@ class Terminal:
 
     @property
     def refresh_s(self) -> float:
-        """How old the picture that is drawn or told may be."""
+        """The interval at which the caller should refresh the status that is displayed."""
         return REFRESH_S if self._draw is not None else PLAIN_PROGRESS_S / 10
 
     def say(self, text: str, level: str = "info") -> None:
-        """A line of Keepstep's own: on stderr when it is an error, with a prefix that can be searched for."""
+        """Print a Keepstep message with the "keepstep:" prefix. Errors go to stderr."""
         mark = "" if level == "info" else f"{level}: "
         for line in text.splitlines() or [""]:
             self._put(f"keepstep: {mark}{line}", level == "error", _STYLES.get(level, ""))
 
     def line(self, text: str, *, error: bool = False) -> None:
-        """A line of a worker, as it is."""
+        """Print a line of worker output unchanged."""
         self._put(text, error, "")
 
     def close(self) -> None:
-        """Write what waits (for a bounded time) and take the live table away."""
+        """Flush the queued lines, with a timeout, and remove the live table."""
         logging.getLogger("keepstep").removeHandler(self._logged)
         try:
             self._lines.put(None, timeout=CLOSE_TIMEOUT_S)
         except queue.Full:
-            return  # nobody reads our output; the thread is a daemon and ends with the process
+            return  # the output is blocked; the daemon thread exits with the process
         self._thread.join(CLOSE_TIMEOUT_S)
 
     def _put(self, text: str, error: bool, style: str) -> None:
@@ -120,7 +119,7 @@ class Terminal:
         except queue.Full:
             self._dropped += 1
 
-    # ---- the thread -------------------------------------------------------------------------------
+    # ---- writer thread ----------------------------------------------------------------------------
 
     def _work(self) -> None:
         try:
@@ -129,7 +128,7 @@ class Terminal:
             else:
                 self._work_plain()
         except (BrokenPipeError, ValueError, OSError):
-            self._discard()  # the reader has gone (`| head`): the job goes on in silence
+            self._discard()  # the reader has exited (`| head`); the job continues without output
 
     def _discard(self) -> None:
         while self._lines.get() is not None:
@@ -157,7 +156,7 @@ class Terminal:
             self._write(f"keepstep: {text}", False)
 
     def _write(self, text: str, error: bool) -> None:
-        # One write a line, so that lines of both streams do not mix on one terminal.
+        # One write per line, so that stdout and stderr do not interleave within a line.
         (self._err if error else self._out).write(text + "\n")
 
     def _tell_dropped(self) -> None:

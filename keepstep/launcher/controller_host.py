@@ -1,4 +1,4 @@
-"""A node whose agent was elected: the controller in a process of its own, and where it is looked for afterwards."""
+"""Run and supervise the replacement controller on the node that was elected in a failover."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from keepstep.ledger.rundir import RunDirectory, write_private
 END_TIMEOUT_S = 30.0
 LOOK_S = 0.5
 ATTEMPTS = 5
-BROKEN = 70  # its exit code after an error of Keepstep's own
+BROKEN = 70  # the controller's exit code after an internal error
 
 
 def moved_to(run_dir: Path | None) -> Endpoint | None:
-    """Where an earlier agent of this run directory has found the controller, if that has moved."""
+    """Return the controller's new endpoint, if an earlier agent in this run directory saw a failover."""
     news = None if run_dir is None else where_moved(run_dir)
     return None if news is None else replace(parse_join(news.url)[0], named=False)
 
 
 class ControllerHost:
-    """A controller that this node's agent has started in a process of its own, and starts again should it be killed."""
+    """Runs a controller in a separate process, and restarts it if it is killed."""
 
     def __init__(self, trust: Trust, say: Callable[[str, str], None]) -> None:
         self._trust, self._say = trust, say
@@ -37,20 +37,20 @@ class ControllerHost:
         self._watching: asyncio.Task[None] | None = None
 
     async def start(self, folder: Path) -> None:
-        """Begin with what lies in `folder`. Raises OSError."""
+        """Start a controller from the failover state in `folder`. Raises OSError."""
         assert self._trust.token is not None
         write_private(folder / "token", self._trust.token)
         self._process = self._begin(folder)
         self._watching = asyncio.create_task(self._watch(folder))
         self._say(
-            f"the controller is gone: this node takes its place (keepstep status --run {folder})", "warning"
+            f"the controller is down: this node is replacing it (keepstep status --run {folder})", "warning"
         )
 
     def adopt(self, run_dir: Path, node: str) -> None:
-        """Look after the one that an earlier agent of this node and run has started, if it lives."""
+        """Supervise a controller that an earlier agent of this node started, if it is still running."""
         for folder in run_dir.absolute().glob(
             "controller-*-*/"
-        ):  # see DeputyDesk; nodes may share a directory
+        ):  # named by the agent at failover; nodes may share a run directory
             its_node = folder.name.split("-", 2)[2]
             if its_node == node and (process := _living(folder)) is not None:
                 self._process = process
@@ -70,22 +70,26 @@ class ControllerHost:
             )
 
     async def _watch(self, folder: Path) -> None:
-        """Nobody else has its ledger's newest entries, perhaps: it is worth some attempts."""
+        """Restart the controller a few times, because it may hold the only copy of the newest entries."""
         for _ in range(ATTEMPTS):
             assert self._process is not None
             while not await self._process.wait(LOOK_S):
                 pass
             code = self._process.status
-            if code is None:  # it was adopted; a job that has ended leaves no address
+            if code is None:  # an adopted process has no exit code, but a finished job removes its address
                 code = -1 if RunDirectory(folder).address_file.exists() else 0
             if code >= 0 and code != BROKEN:
                 return
-            self._say("the controller on this node was killed: it is started again", "warning")
+            self._say("the controller on this node was killed: restarting it", "warning")
             await asyncio.sleep(LOOK_S)
             self._process = self._begin(folder)
 
     async def end(self, *, over: bool) -> None:
-        """This node leaves. `over`: the job has ended, and its controller ends by itself; else another node takes its place."""
+        """Stop the controller when this node leaves.
+
+        If the job is `over`, wait for the controller to exit. Otherwise kill it, and another node replaces
+        it.
+        """
         if self._process is None or self._watching is None:
             return
         self._watching.cancel()
@@ -95,16 +99,16 @@ class ControllerHost:
 
 
 def _living(folder: Path) -> Process | None:
-    """The controller of this folder, if its process runs on this machine."""
+    """Return the controller process of this folder, if it is running on this machine."""
     address = RunDirectory(folder).address()
     if address is None or address.host:
         return None
     found, command = procfs.stat(address.pid), procfs.read(address.pid, "cmdline")
     if found is None or command is None or os.fsencode(folder) not in command.split(b"\0"):
-        return None  # its number was given to another process
+        return None  # the PID was reused
     return Process.adopt(address.pid, found.started, lambda: None)
 
 
 def _without_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """The settings of a node are not the job's."""
+    """Remove this node's settings, which must not override the job's."""
     return {name: text for name, text in environ.items() if not name.startswith(("KEEPSTEP_", "PET_"))}

@@ -32,7 +32,7 @@ FIRST_WORD_S, LOOK_AGAIN_S = 2.0, 0.05
 def succession_of(
     options: RunOptions, spec: JobSpec, entries: Sequence[Entry], port: int
 ) -> Succession | None:
-    """Who could take this controller's place, as far as is known; None where nothing outlives it."""
+    """Return the controller's failover configuration, or None if failover does not apply to this job."""
     if not options.outlived or not options.takeover_s:
         return None
     council = council_in(entries)
@@ -46,8 +46,11 @@ def succession_of(
 async def keep_in_touch(
     controller: Controller, entries: Sequence[Entry], url: str, options: RunOptions
 ) -> None:
-    """Until cancelled. Where this controller has taken another's place, nodes that are not here are told where it is. Deputies
-    that are not here may follow a newer one: then ours ends. `entries`: the ledger as it was taken up."""
+    """Contact disconnected nodes periodically, until cancelled.
+
+    After a failover, send them this controller's address. Also ask disconnected followers whether they follow
+    a newer controller, and step down if so. `entries` is the ledger at the time of resumption.
+    """
     deputies, job = controller.deputies, controller.spec.job
     council, peers = deputies.council, peers_in(entries)
     trust = Trust(token=controller.token, tls=options.trust.tls)
@@ -68,8 +71,11 @@ async def keep_in_touch(
 
 
 async def _lose(estate: Estate, controller: Controller) -> None:
-    """The node beside the earlier controller ended with it. How far training was the ledger does not say: nodes that come back do, and
-    without them nobody could take a rank over."""
+    """Declare lost the node whose embedded agent exited with the previous controller.
+
+    First wait briefly for other nodes to reconnect. Only they know the current step, which the ledger does
+    not record, and no rank can be replaced without them.
+    """
     known, until_s = controller.status(1)["published"], time.monotonic() + FIRST_WORD_S
     while controller.status(1)["published"] <= known and time.monotonic() < until_s:
         await asyncio.sleep(LOOK_AGAIN_S)
@@ -78,7 +84,7 @@ async def _lose(estate: Estate, controller: Controller) -> None:
 
 
 def refuse_superseded(taken: resume.TakenUp, options: RunOptions) -> None:
-    """A run whose controller another node has replaced goes on there. Raises UsageError, and closes the ledger."""
+    """Close the ledger and raise UsageError if another node has already replaced this run's controller."""
     council = council_in(taken.entries)
     if options.estate is not None and options.estate.council.term > council.term:
         return  # just elected
@@ -88,12 +94,12 @@ def refuse_superseded(taken: resume.TakenUp, options: RunOptions) -> None:
         taken.ledger.close()
         where = page_of(found.url)
         raise UsageError(
-            f"job {taken.spec.job} goes on without this controller: another node has taken its place, at {where}. "
-            f"This machine can help: keepstep agent --join {where} --token-file FILE"
+            f"job {taken.spec.job} continues without this controller: another node has replaced it, at "
+            f"{where}. To add this machine to the job: keepstep agent --join {where} --token-file FILE"
         )
 
 
 async def tell_nodes(peers: Sequence[str], news: ControllerMoved, trust: Trust) -> None:
-    """Tell these agents where the controller is now."""
+    """Send the controller's new address to these agents."""
     for at in range(0, len(peers), MOST_AT_ONCE):
         await asyncio.gather(*(call_agent(peer, news, trust) for peer in peers[at : at + MOST_AT_ONCE]))

@@ -1,7 +1,7 @@
-"""A job's controller, with this node's agent in the same process or alone, from the first line to the exit code.
+"""Run a job's controller, optionally with an embedded agent in the same process.
 
-The two speak as if they were machines apart. Here is only what surrounds them: run
-directory, signals, the terminal, and an order of leaving that forgets nobody.
+The two communicate over the network, as they would on separate machines. This module handles the run
+directory, signals, the terminal and the order of shutdown.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ if TYPE_CHECKING:
 
 
 AGENT_END_TIMEOUT_S = 20.0
-RESTS = 200  # after a look at the job, as many times its own length
+RESTS = 200  # after building a status, sleep at least this many times as long as that took
 
 
 def launch(options: RunOptions, remarks: Sequence[str]) -> int:
-    """Run the job to its end, or go on with one whose controller died. Returns the exit code.
+    """Run a new job, or resume one whose controller died, and return its exit code.
 
-    Raises UsageError before anything was started.
+    Raises UsageError only before anything has been started.
     """
     run_dir = RunDirectory(options.run_dir)
     if options.reusable_name and (archive := _archive_finished_run(run_dir)) is not None:
@@ -123,12 +123,12 @@ def _archive_finished_run(run_dir: RunDirectory) -> Path | None:
 
 
 def _take_up(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
-    """The run that lies in the run directory already; None for a new one. Raises UsageError."""
+    """Open the run in the run directory for resumption, or return None for a new run. Raises UsageError."""
     if not run_dir.ledger.exists():
         return None
     if not options.outlived:
-        Ledger(run_dir.ledger).close()  # a newer or foreign ledger is refused in its own words
-        raise UsageError(f"{run_dir.path} already holds a run: choose another --log-dir")
+        Ledger(run_dir.ledger).close()  # raises a more specific error for a newer or foreign ledger
+        raise UsageError(f"{run_dir.path} already contains a run: choose another --log-dir")
     name = options.job if options.job_named else None
     taken = resume.take_up(run_dir, _spec(options), job=name, token=options.trust.token)
     failover.refuse_superseded(taken, options)
@@ -136,14 +136,14 @@ def _take_up(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | Non
 
 
 def _where(options: RunOptions, taken: resume.TakenUp | None) -> tuple[str, int]:
-    """Where to listen: agents look for a controller that was away where it was before."""
+    """Return where to listen. A restarted controller reuses the address that its agents know."""
     if taken is None or options.bind.port != 0:
         return options.bind.host, options.bind.port
     return taken.host, taken.port
 
 
 class _Job:
-    """The pieces of one running job, and how they are wired."""
+    """Connects and runs the components of one job."""
 
     def __init__(
         self,
@@ -187,7 +187,7 @@ class _Job:
         told = self._options.telemetry
         if told.webhook is None:
             return None
-        from keepstep.controller.webhook import Webhook  # its HTTP client is a tenth of the command's start
+        from keepstep.controller.webhook import Webhook  # importing its HTTP client adds 10% to startup
 
         webhook = Webhook(told.webhook, told.secret, self.controller.spec.job, self.terminal.say)
         self.controller.incidents.on_change = webhook.tell
@@ -203,7 +203,7 @@ class _Job:
         say(f"job {job}: {size}, run directory {self._run_dir.path}")
         if self._taken is not None:
             count = len(self._taken.entries)
-            say(f"it goes on from entry {count} of its ledger; its agents are awaited at {server.url}")
+            say(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
         if options.node is None or options.endpoint is not None:
             say(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
         with self._signals():
@@ -222,7 +222,11 @@ class _Job:
                     beside = options.node is not None
                     resume.keep(self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=beside)
             except OSError as error:
-                say(f"neither keepstep status nor a later controller will find this job: {error}", "warning")
+                say(
+                    "cannot save the job's address, so keepstep status and a restarted controller will "
+                    f"not find it: {error}",
+                    "warning",
+                )
             if options.slurm_borrow is not None:
                 lender = slurm_lender(options, self._run_dir, server.url, job)
                 self.controller.lending = Lending(lender, self.controller.report)
@@ -237,7 +241,7 @@ class _Job:
             if self._webhook is not None:
                 self._webhook.start()
             try:
-                limits.raise_open_files()  # an agent each, and it may be a controller's process only
+                limits.raise_open_files()  # one socket per agent, and there may be no local agent to raise it
                 with short_pauses():
                     code = await self.controller.run()
             finally:
@@ -254,11 +258,11 @@ class _Job:
         return code
 
     def _token_hint(self) -> str:
-        """The file that a user may hand to the nodes."""
+        """Return the token file to show in the join command."""
         return "FILE" if self._options.trust.token else str(self._run_dir.token_file)
 
     async def _agent(self, url: str, node: NodeOptions) -> None:
-        """The embedded agent; however it ends, the controller hears of it."""
+        """Run the embedded agent, and notify the controller when it exits for any reason."""
         reason = "the agent has ended"
         name = node.name or "node0"
         gpu_count.warn_of_shortage(node.slots, self.terminal.say)
@@ -286,7 +290,7 @@ class _Job:
         except Exception as error:
             logging.getLogger("keepstep").debug("the agent failed", exc_info=True)
             reason = f"the agent failed: {error or type(error).__name__}"
-            if isinstance(error, UsageError) and self._taken is None:  # nobody trains yet
+            if isinstance(error, UsageError) and self._taken is None:  # training has not started
                 self.controller.request_stop(hard=True, refusal=str(error))
             else:
                 self.terminal.say(reason, "error")
@@ -295,16 +299,16 @@ class _Job:
             self.controller.lose_agent(name, reason)
 
     def beside(self) -> str | None:
-        """Where other nodes reach this node's agent: empty until it listens, None where there is none (any more)."""
+        """Return the embedded agent's address: empty until it listens, and None if there is no agent."""
         if not self._has_agent:
             return None
         return "" if self._own is None else self._own.peer
 
     async def _look(self) -> None:
-        """Keep a picture for the terminal's thread: the machine itself is the loop's alone.
+        """Refresh the status snapshot for the terminal thread, which must not access the state machine.
 
-        While it is made nobody is heard: of a large world it holds the rows that the table draws, and a small part of
-        the time may go there.
+        Building it blocks the event loop, so it holds only the rows that are displayed and is limited to a
+        small share of the time.
         """
         while True:
             began_s = time.monotonic()
@@ -312,8 +316,8 @@ class _Job:
             await tick(self.terminal.refresh_s, RESTS * (time.monotonic() - began_s))
 
     async def _end_agent(self, agent: asyncio.Task[None]) -> None:
-        """The agent leaves by itself after Stop; cancelled, it still ends its workers before it returns."""
-        replaced = self.controller.deputies.council.superseded  # then nobody tells it to stop
+        """Wait for the agent to exit after Stop, then cancel it. A cancelled agent still stops its workers."""
+        replaced = self.controller.deputies.council.superseded  # a replaced controller sends no Stop
         done, _ = await asyncio.wait({agent}, timeout=0 if replaced else AGENT_END_TIMEOUT_S)
         if not done:
             agent.cancel()
@@ -340,14 +344,14 @@ class _Job:
         self._stops_asked += 1
         name = signal.Signals(number).name
         if self._stops_asked == 1:
-            self.terminal.say(f"{name}: ending the job in order (once more: at once)", "warning")
+            self.terminal.say(f"{name}: stopping the job gracefully (repeat to force)", "warning")
         else:
-            self.terminal.say(f"{name} again: ending the job at once", "warning")
+            self.terminal.say(f"{name} again: stopping the job immediately", "warning")
         self.controller.request_stop(name, hard=self._stops_asked > 1)
 
 
 def slurm_lender(options: RunOptions, run_dir: RunDirectory, url: str, job: str) -> Slurm:
-    """Whose low-priority jobs make room for a rank, and how an agent is started there."""
+    """Return the Slurm backend that preempts low-priority jobs and starts agents on their nodes."""
 
     def agent(node: str) -> list[str]:
         tls = options.trust.tls
@@ -363,7 +367,7 @@ def slurm_lender(options: RunOptions, run_dir: RunDirectory, url: str, job: str)
             *("--log-dir", str(run_dir.path / node), *files),
         ]
 
-    where = hashlib.sha256(str(run_dir.path.resolve()).encode()).hexdigest()[:8]  # two may have one name
+    where = hashlib.sha256(str(run_dir.path.resolve()).encode()).hexdigest()[:8]  # job names are not unique
     return Slurm(
         job=f"{job}-{where}",
         partition=options.slurm_borrow or "",
@@ -423,7 +427,7 @@ def _spec(options: RunOptions) -> JobSpec:
 
 
 def summary(controller: Controller, code: int, head: str, seconds: float) -> str:
-    """The job's last line: how it ended, what it cost, and the ledger's hash to hold it against."""
+    """Return the job's last line: its result, the steps lost, and the ledger head for later verification."""
     incidents = controller.incidents.all()
     lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
     again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)

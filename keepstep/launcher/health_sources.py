@@ -1,4 +1,4 @@
-"""Builds the sources of this node's health from what the user chose."""
+"""Build this node's health sources from its options."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CLASSES: Mapping[str, type[Source]] = {
 def watch_of(
     options: SourceOptions, node: str, slots: int, run_dir: Path, say: Callable[[str, str], None]
 ) -> Watch | None:
-    """What watches this node; None where no source was asked for."""
+    """Return the health monitor for this node, or None if no source is selected."""
     place = Place(node, slots, visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES")))
     sources = [_source(name, options, place, run_dir) for name in options.names]
     if not sources:
@@ -45,7 +45,7 @@ def watch_of(
 
 
 def drop_directory(run_dir: Path, node: str) -> Path:
-    """Where a node's own checks drop their reports, unless the settings say otherwise."""
+    """Return the default directory for reports from a node's custom health checks."""
     return run_dir / "health" / node
 
 

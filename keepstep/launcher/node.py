@@ -1,6 +1,6 @@
-"""This machine as a node of somebody else's job: find the controller, serve it, end with the job's exit code.
+"""Run this machine's agent in a job whose controller is on another node.
 
-Used by `keepstep agent` and by `keepstep run` on every node but the first. It does not host a controller.
+Used by `keepstep agent`, and by `keepstep run` on every node except node 0.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SAY_AGAIN_S = 30.0
 def join(
     node: NodeOptions, endpoint: Endpoint, remarks: Sequence[str], *, working_dir: str | None = None
 ) -> int:
-    """Serve the controller at `endpoint` until the job ends. Returns its exit code; raises UsageError."""
+    """Run an agent for the controller at `endpoint`, and return the job's exit code. Raises UsageError."""
     terminal = Terminal()
     try:
         return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(remarks))
@@ -44,7 +44,7 @@ def join(
 
 
 class _Node:
-    """One agent and what surrounds it: signals, the terminal, the wait for the controller."""
+    """Waits for the controller and runs one agent, handling signals and console output."""
 
     def __init__(
         self, node: NodeOptions, endpoint: Endpoint, terminal: Terminal, working_dir: str | None
@@ -114,14 +114,14 @@ class _Node:
             await self._agent.run()
         except ProtectionError as error:
             if self._signal is None:
-                say(f"{name} leaves: {error}", "error")
+                say(f"{name} is leaving the job: {error}", "error")
                 return EXIT_TEMPFAIL if self._agent.joined else 1
         finally:
             await host.end(over=self._agent.ended is not None)
         ended = self._agent.ended
         if ended is None:
             assert self._signal is not None
-            where = ", its ranks play elsewhere" if self._agent.draining.done else ""
+            where = ", and its ranks were migrated" if self._agent.draining.done else ""
             say(f"{name} has left the job after {self._signal.name}{where}")
             return 0 if self._agent.draining.done else 128 + self._signal
         say(
@@ -130,7 +130,10 @@ class _Node:
         return ended.exit_code
 
     async def _find_controller(self) -> Meeting | None:
-        """Wait until it answers; None when told to stop meanwhile. Raises UsageError when it never will."""
+        """Wait for the controller. Return None if a signal arrives first.
+
+        Raises UsageError for a permanent error, and ProtectionError after the join timeout.
+        """
         trust, timeout_s = self._node.trust, self._node.join_timeout_s
         assert trust.token is not None
         started_s = time.monotonic()
@@ -177,16 +180,16 @@ class _Node:
         self._stopped.set()
         node, agent = self._node, self._agent
         if again:
-            self._terminal.say(f"{number.name} again: this node's workers end at once", "warning")
+            self._terminal.say(f"{number.name} again: stopping this node's workers immediately", "warning")
         elif (
             agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
         ):
             grace_s = node.drain_grace_s or agent.draining.default_grace_s()
-            text = f"{number.name}: this node's ranks have {grace_s:g} s to move away, then it leaves"
-            self._terminal.say(f"{text} (once more: at once)", "warning")
+            text = f"{number.name}: draining this node, which leaves the job within {grace_s:g} s"
+            self._terminal.say(f"{text} (repeat to force)", "warning")
             agent.drain(number.name, grace_s)
             return
         else:
-            self._terminal.say(f"{number.name}: this node leaves the job (once more: at once)", "warning")
+            self._terminal.say(f"{number.name}: this node is leaving the job (repeat to force)", "warning")
         if self._agent is not None:
             self._agent.leave(number.name, hard=again, forward=number)

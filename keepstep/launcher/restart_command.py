@@ -1,6 +1,7 @@
-"""The command that starts a dead controller again, as people are told it: with the settings that this one was given.
+"""Build the command that restarts a dead controller with its original settings.
 
-Under systemd it is the unit's. Secrets are never written down: who gave one by a variable gives it again.
+Under systemd, the command starts the unit. Secrets are never included, so a secret that came from the
+environment must be set again.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ def command_again(
     environ: Mapping[str, str],
     cgroup: Path = Path("/proc/self/cgroup"),
 ) -> str:
-    """A line for a shell that finds the same run directory, and describes the same job, from anywhere."""
+    """Return a shell command that restarts the same job in the same run directory, from any directory."""
     if (unit := own_unit(environ, cgroup)) is not None:
         return unit
     given = list(argv[1:])
@@ -33,10 +34,10 @@ def command_again(
 
 
 def settings_from(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables that settings are read from, as far as they are set. The table of settings knows no secret."""
+    """Return the settings variables that are set. No setting holds a secret."""
     found = {CONFIG_VARIABLE: environ.get(CONFIG_VARIABLE)}
     for setting in SETTINGS:
-        if setting.key != "log_dir":  # the command names it
+        if setting.key != "log_dir":  # passed as a flag
             text, name = setting.from_environment(environ)
             found[name] = text
     found.update((name, environ.get(name)) for name in (f"PET_{key.upper()}" for key in (*SWITCHES, *VALUES)))
@@ -44,9 +45,10 @@ def settings_from(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def own_unit(environ: Mapping[str, str], cgroup: Path) -> str | None:
-    """`systemctl start UNIT` when this very process is the unit's; None when it is not, or nobody can tell.
+    """Return `systemctl start UNIT` if this is known to be a unit's main process, and otherwise None.
 
-    What a unit starts has its variables and its control group too: a job typed into a terminal, or begun by cron.
+    The variables and cgroup are not enough: a job started from a terminal or by cron can inherit both from a
+    unit.
     """
     if "INVOCATION_ID" not in environ:
         return None

@@ -18,9 +18,9 @@ from keepstep.ledger.store import Entry, restore
 
 
 def go_on(folder: Path) -> int:
-    """Be the job's controller from here on. Returns the job's exit code; raises UsageError."""
+    """Run as the job's new controller and return the job's exit code. Raises UsageError."""
     estate, run_dir = read_estate(folder), RunDirectory(folder)
-    if not run_dir.ledger.exists():  # else we were here before
+    if not run_dir.ledger.exists():  # it exists if this controller is being restarted
         lines = estate.entries.read_text().splitlines()
         restore(run_dir.ledger, [Entry(*json.loads(line)) for line in lines])
         port = estate.port if _is_free(estate.advertise, estate.port) else 0

@@ -1,4 +1,4 @@
-"""KEEPSTEP_DISABLE=1 under `keepstep run`: the job is handed to torchrun, ranks and script as they are."""
+"""Run the job with torchrun when KEEPSTEP_DISABLE=1 is set."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from keepstep.errors import UsageError
 
 
 def torchrun_command(options: RunOptions) -> list[str]:
-    """The command line of the same job without Keepstep: no spares, no ledger, no repair."""
+    """Return the torchrun command for the same job, without spares, a ledger or recovery."""
     how = {"script": [], "module": ["--module"], "program": ["--no-python"]}[options.launch]
     where = ["--standalone"]
     if options.endpoint is not None and options.rank_inferred and options.nnodes > 1:
@@ -48,7 +48,7 @@ def torchrun_command(options: RunOptions) -> list[str]:
 
 
 def hand_over(options: RunOptions) -> None:
-    """Become torchrun: this process is replaced and does not return. A node for spares has nothing to do."""
+    """Replace this process with torchrun. Raises UsageError on a spare node."""
     unranked_spare = options.node is not None and options.node.unranked and "keepstep" in options.node.labels
     if options.node_rank >= options.nnodes or unranked_spare:
         raise UsageError("KEEPSTEP_DISABLE=1: torchrun has no spares, so this node is not needed")

@@ -1,9 +1,8 @@
-"""Starts `keepstep run` as a user would, watches it from outside, and does real harm to its workers.
+"""Start `keepstep run` in a subprocess, observe it from outside, and send signals to its workers.
 
-Shared by the demo and the benchmarks. It knows the run directory and the operating system, and nothing of
-the controller's insides: a worker is found by the variables in its environment.
-
-A run's worker processes, found by what they were started with: whose children they are says nothing (`--preload`).
+Used by the demo, `prove`, `doctor` and the benchmarks. It relies only on the run directory, the HTTP API and
+the operating system. Workers are found by their environment variables, because with `--preload` their parent
+process does not identify them.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from keepstep.ledger.rundir import RunDirectory
 
 
 def workers_of(run_dir: Path) -> dict[int, psutil.Process]:
-    """Worker -> its process, of those that live on this machine (not what they have started)."""
+    """Return the run's live local worker processes by worker ID, excluding their children."""
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter():
         try:
@@ -43,7 +42,7 @@ def workers_of(run_dir: Path) -> dict[int, psutil.Process]:
             ):
                 found[int(theirs["KEEPSTEP_WORKER"])] = process
         except (psutil.Error, OSError, ValueError, KeyError):
-            continue  # gone meanwhile, or not ours to look at
+            continue  # it has exited, or belongs to another user
     return found
 
 
@@ -52,13 +51,13 @@ END_GRACE_S = 15.0
 ASK_TIMEOUT_S = 2.0
 
 
-class JobFailed(KeepstepError):  # noqa: N818 - an outcome, not a fault of this code
-    """A launched job did not do what it was started for. The message ends with its last output."""
+class JobFailed(KeepstepError):  # noqa: N818  # an outcome rather than a bug
+    """A launched job failed or timed out. The message ends with its last output."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Harm:
-    """One signal that was sent to the worker of a rank. `at_s` is unix time, just before sending."""
+    """A signal sent to a rank's worker. `at_s` is the Unix time just before it was sent."""
 
     rank: int
     worker: int
@@ -68,7 +67,7 @@ class Harm:
 
 
 class LaunchedJob:
-    """One `keepstep run` in a process of its own; leave the `with` block and nothing of it is left."""
+    """A `keepstep run` subprocess. Leaving the `with` block stops all of its processes."""
 
     def __init__(
         self,
@@ -102,7 +101,7 @@ class LaunchedJob:
                 stdout=self._console,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, **(environment or {})},
-                start_new_session=True,  # Ctrl-C reaches this process only, which then ends the job itself
+                start_new_session=True,  # Ctrl-C reaches only this process, which then stops the job
             )
             unfinished.push(self)
 
@@ -113,14 +112,14 @@ class LaunchedJob:
         self.end()
         self._console.close()
 
-    # ---- what can be seen from outside ----------------------------------------------------------
+    # ---- observation ----------------------------------------------------------------------------
 
     @property
     def exit_code(self) -> int | None:
         return self._process.poll()
 
     def console_lines(self) -> list[str]:
-        """Whole lines that the launcher printed since the last call."""
+        """Return the complete lines that the launcher has printed since the last call."""
         with self.console_path.open("rb") as file:
             file.seek(self._console_read)
             whole, newline, _ = file.read().rpartition(b"\n")
@@ -132,22 +131,22 @@ class LaunchedJob:
         return "\n".join(text[-lines:])
 
     def workers(self) -> dict[int, int]:
-        """Worker -> pid of every living worker process (not of its data loaders)."""
+        """Return the PID of each live worker, excluding data loader processes."""
         return {number: process.pid for number, process in workers_of(self.run_dir).items()}
 
     def status(self) -> dict[str, Any]:
-        """The controller's own word on the job; empty while it does not answer."""
+        """Return the controller's status, or an empty dict if it is not responding."""
         return self._ask("/api/status") or {}
 
     def spares(self) -> dict[int, str]:
-        """Worker -> state ("starting", "warm", "hot") of those that are left over once the ranks are given out."""
+        """Return each spare's state ("starting", "warm" or "hot"). Empty until ranks are assigned."""
         status = self.status()
         if status.get("generation") is None:
             return {}
         return {int(row["worker"]): str(row["state"]) for row in status["workers"] if row["rank"] is None}
 
     def incidents(self) -> list[dict[str, Any]]:
-        """The incidents in the ledger, oldest first."""
+        """Return the incidents in the ledger, oldest first."""
         return incidents_of(self.run_dir)
 
     def _ask(self, path: str) -> dict[str, Any] | None:
@@ -173,17 +172,19 @@ class LaunchedJob:
         poll_s: float = POLL_S,
         ended_is_failure: bool = True,
     ) -> None:
-        """Poll until `condition`. Raises JobFailed at the deadline, or when the job ends before."""
+        """Poll until `condition` holds. Raises JobFailed on timeout, or if the job ends first."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             if ended_is_failure and self.exit_code is not None:
-                raise JobFailed(f"the job ended ({self.exit_code}) before {what}:\n{self.last_output()}")
+                raise JobFailed(
+                    f"the job exited with code {self.exit_code} before {what}:\n{self.last_output()}"
+                )
             if time.monotonic() > deadline:
                 raise JobFailed(f"waited {timeout_s:.0f} s for {what}:\n{self.last_output()}")
             time.sleep(poll_s)
 
     def wait_for_exit(self, *, timeout_s: float, each_poll: Callable[[], object] = lambda: None) -> int:
-        """The exit code. Raises JobFailed at the deadline."""
+        """Wait for the job and return its exit code. Raises JobFailed on timeout."""
 
         def ended() -> bool:
             each_poll()
@@ -195,35 +196,35 @@ class LaunchedJob:
         return self.exit_code
 
     def newest(self, rank: int) -> Line | None:
-        """The newest report of a rank (call `reader.poll()` before)."""
+        """Return a rank's newest report. Call `reader.poll()` first."""
         lines = self.reader.reports.lines.get(rank)
         return lines[-1] if lines else None
 
-    # ---- harm -----------------------------------------------------------------------------------
+    # ---- fault injection ------------------------------------------------------------------------
 
     def strike(
         self, rank: int, number: signal.Signals = signal.SIGKILL, pids: Mapping[int, int] | None = None
     ) -> Harm:
-        """Send a signal, from outside, to the worker that last reported for `rank`.
+        """Send a signal to the worker that last reported for `rank`.
 
-        `pids`: what `workers` said just before, for whoever has no time to look again.
+        If timing matters, pass a recent result of `workers` as `pids` to skip the process scan.
         """
         pids = self.workers() if pids is None else pids
         self.reader.poll()
         newest = self.newest(rank)
         pid = pids.get(newest.worker) if newest else None
         if newest is None or pid is None:
-            raise JobFailed(f"no living worker plays rank {rank}:\n{self.last_output()}")
+            raise JobFailed(f"no live worker runs rank {rank}:\n{self.last_output()}")
         at_s = time.time()
         os.kill(pid, number)
         return Harm(rank=rank, worker=newest.worker, pid=pid, signal=number, at_s=at_s)
 
     def end(self) -> None:
-        """Stop what still runs: as Ctrl-C does, then, after END_GRACE_S, every process by force."""
+        """Stop the job with SIGTERM, and kill all of its processes after END_GRACE_S."""
         if self._process.poll() is not None:
             return
         family = list(workers_of(self.run_dir).values())
-        with contextlib.suppress(psutil.NoSuchProcess):  # it ends by itself, this very moment
+        with contextlib.suppress(psutil.NoSuchProcess):  # it has just exited
             family += psutil.Process(self._process.pid).children(recursive=True)
         self._process.terminate()
         try:
@@ -238,9 +239,9 @@ class LaunchedJob:
 
 @contextlib.contextmanager
 def stoppable() -> Iterator[None]:
-    """SIGTERM and SIGHUP leave every `with` block, as Ctrl-C does, so that no job outlives its watcher.
+    """Turn SIGTERM and SIGHUP into SystemExit, so that `with` blocks stop their jobs as on Ctrl-C.
 
-    The first one counts: those that follow find everything being ended already.
+    Later signals are ignored, because cleanup is already in progress.
     """
 
     def leave(number: int, frame: FrameType | None) -> None:
@@ -260,9 +261,10 @@ def stoppable() -> Iterator[None]:
 
 @contextlib.contextmanager
 def starting() -> Iterator[contextlib.ExitStack]:
-    """A signal that ends this program waits until the block is over: half-way through, a process has begun that nobody knows.
+    """Defer termination signals during the block, so that a process being started is not leaked.
 
-    What the block gives to the stack is called if one came: what was started has no other owner yet.
+    If a signal arrived, the callbacks pushed on the yielded stack are run, since the new process has no other
+    owner yet.
     """
     came: list[int] = []
 
@@ -272,7 +274,7 @@ def starting() -> Iterator[contextlib.ExitStack]:
     before = {}
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) not in (signal.SIG_IGN, None):  # a child would no longer ignore it
+            if signal.getsignal(number) not in (signal.SIG_IGN, None):  # a child must inherit SIG_IGN
                 before[number] = signal.signal(number, keep)
     with contextlib.ExitStack() as unfinished:
         try:

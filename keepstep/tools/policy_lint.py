@@ -1,4 +1,4 @@
-"""Rules that are valid and will never act: no source sends what they wait for, or an earlier rule is always first."""
+"""Find valid policy rules that can never fire, because they are shadowed or match no known signal."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ OF_THE_CONTROLLER = {"straggler": ("slow_rank",)}
 
 
 def idle_rules(policy: Policy) -> Iterator[tuple[str, str]]:
-    """The name of each such rule, and why. What somebody posts under a name of his own is not known here."""
+    """Yield each unreachable rule's name and the reason. Signals from custom sources are not known here."""
     for index, rule in enumerate(policy.rules):
         before = next((one for one in policy.rules[:index] if _covers(one, rule)), None)
         if before is not None:
-            yield rule.name, f"rule {before.name!r} stands before it and takes all that it matches"
+            yield rule.name, f"the earlier rule {before.name!r} takes every signal that it matches"
         elif (why := _unheard(rule) or _too_often(rule)) is not None:
             yield rule.name, why
 
 
 def _covers(first: Rule, rule: Rule) -> bool:
-    """Whether `first` acts at once on every signal that `rule` matches."""
+    """Return whether `first` fires immediately on every signal that `rule` matches."""
     if (first.source, first.kind) == (ANY, ANY) and (rule.source, rule.kind) != (ANY, ANY):
-        return False  # it only sees what no other rule matches
+        return False  # a catch-all rule sees only signals that no other rule matches
     return (
         first.times == first.windows == 1
         and first.source in (ANY, rule.source)
@@ -44,16 +44,16 @@ def _unheard(rule: Rule) -> str | None:
         return f"there is no source {rule.source!r} ({', '.join(sent)}), unless you post its signals yourself"
     heard = {kind for name, kinds in sent.items() if rule.source in (ANY, name) for kind in kinds}
     if rule.source == ANY or ANY in heard or rule.kind in (ANY, *heard):
-        return None  # a site's own checks send any kind
-    return f"{rule.source} sends no {rule.kind!r}: {', '.join(sorted(heard))}"
+        return None  # custom checks can send any kind
+    return f"{rule.source} sends no {rule.kind!r}, only {', '.join(sorted(heard))}"
 
 
 def _too_often(rule: Rule) -> str | None:
-    """Values are read now and then; a rule may want more of them than there are in its window."""
+    """Return a reason if the rule needs more readings than its window can contain."""
     if rule.above is None and not rule.over_limit:
         return None
     source = CLASSES.get(rule.source)
     every_s = READ_S if source is None else max(READ_S, source.interval_s)
     if rule.source == "report" or rule.times <= rule.window_s / every_s + 1:
         return None
-    return f"it wants {rule.times} readings within {rule.window_s:g} s, and there is one every {every_s:g} s"
+    return f"it needs {rule.times} readings within {rule.window_s:g} s, but there is one every {every_s:g} s"

@@ -11,7 +11,7 @@ from keepstep.errors import UsageError, in_short
 
 
 def read_signals(path: Path) -> list[tuple[float, SignalSeen, int | None]]:
-    """Raises UsageError for the first line that is no signal."""
+    """Read (time, signal, rank) from each line. Raises UsageError for the first invalid line."""
     found: list[tuple[float, SignalSeen, int | None]] = []
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
@@ -31,7 +31,7 @@ def read_signals(path: Path) -> list[tuple[float, SignalSeen, int | None]]:
 
 
 def _signal(value: Any) -> tuple[float, SignalSeen, int | None]:
-    """One line: `at_s`, the signal's fields, and `rank` where it is known."""
+    """Parse one line, which has `at_s`, the signal's fields and optionally `rank`."""
     if not isinstance(value, dict):
         raise ValueError("expected a JSON object")
     body = dict(value)

@@ -1,4 +1,4 @@
-"""A script tried with N ranks on this machine until every rank has said what its state consists of."""
+"""Run a script locally with N ranks until every rank has described its state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keepstep.tools.local_job import JobFailed, LaunchedJob
 POLL_S = 0.1
 ENVIRONMENT = {
     "KEEPSTEP_DRY_RUN": "1",
-    "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # by SIGKILL: no handler of the script's saves a thing
+    "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that the script's signal handlers save nothing
     "KEEPSTEP_MODE": "run",
     "KEEPSTEP_MAX_RESTARTS": "0",
 }
@@ -27,7 +27,7 @@ ENVIRONMENT = {
 def trial(
     script: Path, arguments: Sequence[str], *, ranks: int, nodes: int, limit_s: float
 ) -> dict[str, Any]:
-    """The table as `keepstep replicas` shows it. Raises UsageError, or KeepstepError when the script fails."""
+    """Return the table for `keepstep replicas`. Raises UsageError, or KeepstepError if the script fails."""
     check_script(str(script), "script")
     folder = Path(tempfile.mkdtemp(prefix="keepstep-replicas-"))
     try:
@@ -53,10 +53,14 @@ def _described(
             return bool(found)
 
         try:
-            job.wait_until(described, timeout_s=limit_s, what="two updates on every rank", poll_s=POLL_S)
+            job.wait_until(
+                described, timeout_s=limit_s, what="two optimizer steps on every rank", poll_s=POLL_S
+            )
         except JobFailed as error:
             if job.exit_code == 0:
-                raise UsageError("the script ended before its second update: nothing is known") from None
+                raise UsageError(
+                    "the script exited before its second optimizer step, so its state is unknown"
+                ) from None
             raise KeepstepError(str(error)) from None
         return found[-1]
 
@@ -68,5 +72,5 @@ def _notes(ledger: Path) -> list[dict[str, Any]]:
         with LedgerReader(ledger) as reader:
             bodies = [entry.value() for entry in reader.entries() if entry.kind == "note"]
     except UsageError:
-        return []  # it is being made
+        return []  # still being created
     return [body for body in bodies if body.get("about") == ABOUT]

@@ -1,4 +1,4 @@
-"""`keepstep cost`: what failures cost a year, by strategy, from a few numbers about the cluster."""
+"""The `keepstep cost` command."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def _write(analysis: Analysis, json_file: str | None, html: str | None, png: str
         try:
             picture = draw(analysis)
         except ImportError:
-            raise KeepstepError("a chart needs matplotlib: pip install matplotlib") from None
+            raise KeepstepError("charts require matplotlib: pip install matplotlib") from None
         if png is not None:
             write_file(png, picture)
         if html is not None:

@@ -34,7 +34,7 @@ def demo(
     from keepstep.tools.demo.runs import LEAST_STEPS, Plan, run_demo
 
     if steps < LEAST_STEPS:
-        raise UsageError(f"--steps {steps} is too short for a kill in its middle: at least {LEAST_STEPS}")
+        raise UsageError(f"--steps must be at least {LEAST_STEPS}, not {steps}")
     plan = Plan.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
     console = Console(highlight=False)
     outcome, chart = run_demo(console, plan, out)
@@ -50,7 +50,7 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | N
     from rich.table import Table
 
     table = Table(
-        title="the incident", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False
+        title="recovery phases", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False
     )
     table.add_column(justify="left")
     table.add_column(justify="right")
@@ -64,15 +64,15 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | N
     took = outcome.kill_to_next_new_step_s
     console.print(f"\nkill to the next new step   {'never' if took is None else f'{took:.3f} s'}")
     console.print(f"committed steps lost        {outcome.committed_steps_lost}")
-    console.print(f"steps computed again        {outcome.recomputed_steps}")
+    console.print(f"steps recomputed            {outcome.recomputed_steps}")
     compared = outcome.comparison
     if outcome.identical:
         console.print(
-            f"\n[bold green]Identical[/]: {compared.steps} steps × {compared.ranks} ranks, every loss and the "
-            f"final state equal the undisturbed run bit for bit.",
+            f"\n[bold green]Identical[/]: {compared.steps} steps × {compared.ranks} ranks, every loss "
+            "and the final state match the baseline run bit for bit.",
             soft_wrap=True,
         )
     else:
         console.print(f"\n[bold red]Not identical[/]: {compared.difference}", soft_wrap=True)
-    console.print(f"chart: {chart}" if chart else "no chart: it needs matplotlib (the `demo` extra)")
-    console.print(f"repeat the choice of rank and moment: keepstep demo --seed {plan.seed}")
+    console.print(f"chart: {chart}" if chart else "no chart: install matplotlib (the `demo` extra)")
+    console.print(f"to kill the same rank at the same point: keepstep demo --seed {plan.seed}")

@@ -1,4 +1,4 @@
-"""`keepstep drain NODE`: all its ranks go elsewhere, live, and nothing new starts there."""
+"""The `keepstep drain` command."""
 
 from __future__ import annotations
 
@@ -31,4 +31,4 @@ def drain(
     request(found, "/api/drains", {"node": node, "reason": reason, "by": getpass.getuser()})
     if wait and before:
         raise typer.Exit(follow_moves(found, before, wait, asked_by(run, join, token_file)))
-    typer.echo(f"{node} is drained: {'its ranks move away' if before else 'no rank is played there'}")
+    typer.echo(f"{node} is drained: {'its ranks are being migrated' if before else 'it runs no ranks'}")

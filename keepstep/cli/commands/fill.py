@@ -1,4 +1,4 @@
-"""`keepstep fill add|list|remove`: low-priority commands that use the slots of idle spares until these are needed."""
+"""The `keepstep fill` commands, which manage backfill jobs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def add(
     from keepstep.client.job import JobElsewhere, request
 
     found = find_job(None, run, join, token_file)
-    # From another machine a folder of this one means nothing.
+    # With --join the job may be on another machine, so do not resolve the path locally.
     where = directory or "" if isinstance(found, JobElsewhere) else os.path.abspath(directory or ".")
     body = {
         "command": command,
@@ -62,7 +62,7 @@ def list_(
         typer.echo(json.dumps(jobs, indent=1))
         return
     if not jobs:
-        typer.echo("no fill jobs")
+        typer.echo("no backfill jobs")
         return
     from rich.console import Console
     from rich.table import Table
@@ -98,4 +98,4 @@ def remove(
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/fill/remove", {"fill": fill})
-    typer.echo(f"fill job {fill} is removed")
+    typer.echo(f"removed backfill job {fill}")

@@ -1,4 +1,4 @@
-"""`keepstep guarantee`: how many failures cost no progress, by written rules, with the evidence behind each."""
+"""The `keepstep guarantee` commands."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def report(
     from keepstep.tools.guarantee.view import as_page, as_text
 
     if as_json + as_html + as_markdown > 1:
-        raise UsageError("--json, --html and --md are three forms of one report: give one")
+        raise UsageError("--json, --html and --md are mutually exclusive")
     now_s = time.time()
     from_s = 0.0 if since is None else moment_of(since, "--from")
     to_s = now_s if until is None else moment_of(until, "--to")

@@ -1,4 +1,4 @@
-"""`keepstep health`: every node and GPU with its newest readings; `keepstep health report`: one for a site's own check."""
+"""The `keepstep health` and `keepstep health report` commands."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ def health(
     answer = ask(controller_of(find_job(None, run, join, token_file)), "/api/health")
     if node is not None:
         if node not in answer["nodes"]:
-            raise UsageError(f"there is no node {node}: {', '.join(answer['nodes']) or 'none yet'}")
+            raise UsageError(
+                f"there is no node {node}; known nodes: {', '.join(answer['nodes']) or 'none yet'}"
+            )
         answer["nodes"] = {node: answer["nodes"][node]}
     if as_json:
         typer.echo(json.dumps(answer, indent=2))
@@ -73,9 +75,9 @@ def report(
     from keepstep.errors import UsageError
 
     if node is None and directory is None:
-        raise UsageError("which node? --node NODE (or --dir DIR, on the node itself)")
+        raise UsageError("--node NODE is required (or --dir DIR, on the node itself)")
     if directory is not None and (join or ctx.obj[1]):
-        raise UsageError("--dir is for the node itself, --join asks a controller: give one")
+        raise UsageError("--dir and --join are mutually exclusive")
     fields: dict[str, Any] = {
         "node": node,
         "gpu": gpu,

@@ -1,4 +1,4 @@
-"""`keepstep incidents`: what went wrong, what was decided, and what it cost."""
+"""The `keepstep incidents` commands."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def incidents(
     if verify:
         if isinstance(found, JobElsewhere):
             raise UsageError(
-                "--verify reads the ledger itself: run it where the controller's run directory lies"
+                "--verify reads the ledger file: run it on the controller's run directory, without --join"
             )
         _verify(found)
     listed = incidents_of_run(found)
@@ -50,7 +50,7 @@ def incidents(
     from keepstep.client.views.incident import in_two_lines
 
     if not listed:
-        typer.echo(f"no incident in {found}")
+        typer.echo(f"no incidents in {found}")
         return
     for incident in listed:
         typer.echo(in_two_lines(incident))
@@ -125,4 +125,4 @@ def _verify(run: Any) -> None:
         result = reader.verify()
     if result.flaw is not None:
         raise KeepstepError(f"{run.ledger}: {result.flaw}")
-    typer.echo(f"{run.ledger}: {result.entries} entries, the chain holds, head {result.head}", err=True)
+    typer.echo(f"{run.ledger}: {result.entries} entries, hash chain verified, head {result.head}", err=True)

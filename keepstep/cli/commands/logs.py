@@ -1,4 +1,4 @@
-"""`keepstep logs`: what the workers wrote, over all nodes, by time; a rank's story goes on with its next player."""
+"""The `keepstep logs` command."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def logs(
 
 
 def shown(line: Line) -> str:
-    """A line for people: when, who, what."""
+    """Format a log line with its time and origin."""
     when = datetime.datetime.fromtimestamp(line.time_ns / 1e9).strftime("%H:%M:%S.%f")[:-3]
     if line.note:
         return f"{when} --- {line.text} ---"

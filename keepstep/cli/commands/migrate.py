@@ -1,4 +1,4 @@
-"""`keepstep migrate`: one rank goes to another worker, live; the command follows until it is there."""
+"""The `keepstep migrate` command."""
 
 from __future__ import annotations
 
@@ -32,4 +32,4 @@ def migrate(
     request(found, "/api/moves", {"rank": rank, "to": to, "reason": reason, "by": getpass.getuser()})
     if wait:
         raise typer.Exit(follow_moves(found, {rank: before}, wait, asked))
-    typer.echo(f"rank {rank} is to move: see `keepstep status{asked}`")
+    typer.echo(f"requested the migration of rank {rank}: see `keepstep status{asked}`")

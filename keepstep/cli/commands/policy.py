@@ -1,4 +1,4 @@
-"""`keepstep policy`: print what is done about health signals, check a file, try it on recorded signals."""
+"""The `keepstep policy` commands."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def check(file: Annotated[str, typer.Argument(metavar="FILE", help="Policy file 
     lines = lines_of_rules(text)
     for name, why in idle_rules(policy):
         if name in lines:
-            typer.echo(f"{file}:{lines[name]}: rule {name!r} never acts: {why}", err=True)
+            typer.echo(f"{file}:{lines[name]}: rule {name!r} is unreachable: {why}", err=True)
     typer.echo(f"{file}: {len(policy.rules)} rules{', dry run' if policy.dry_run else ''}")
 
 
@@ -74,7 +74,7 @@ def try_on(
         refused = f"no {what}, because {decision.refused}; " if decision.refused else f"{what}; "
         typer.echo(f"{at_s:10.1f} s  {refused}{decision.reason}")
     if not as_json and not count:
-        typer.echo("nothing would have been done")
+        typer.echo("the policy would take no action")
 
 
 def _policy_of(file: str | None) -> Any:

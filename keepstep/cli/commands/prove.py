@@ -19,10 +19,10 @@ FAULTS = ("kill", "stop")
 
 
 class _Command(TyperCommand):
-    """Everything behind the script is the script's own, flags included, unless the faults stand there.
+    """Passes arguments after SCRIPT to the script, unless the faults are given there.
 
-    `prove train.py --kill rank=1,step=7` is how one says it: then this command's flags are taken from wherever
-    they stand, and what it does not know, or what follows `--`, is left to the script.
+    For `prove train.py --kill rank=1,step=7`, this command's flags are accepted in any position. Unknown
+    flags, and everything after `--`, still go to the script.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -41,12 +41,13 @@ COMMAND: dict[str, Any] = {
     "options_metavar": "[OPTIONS]",
 }
 
-# Flags of `keepstep run` that a proof cannot have, and what to do instead.
+# Flags of `keepstep run` that `prove` rejects, each with its alternative.
 REFUSED = {
-    "no_python": "--no-python: a program's values and tensors cannot be compared: name the Python script, or -m MODULE",
-    "log_dir": "--log-dir: a proof has three run directories: keep them with --keep DIR",
-    "nnodes": "--nnodes: a proof runs on this machine alone: --ranks N says how many ranks it has",
-    "max_restarts": "--max-restarts: a proof has the faults that it was ordered: --spares N says who takes over",
+    "no_python": "--no-python is not supported, because values and tensors cannot be compared: pass a Python "
+    "script, or -m MODULE",
+    "log_dir": "--log-dir is not supported, because prove creates three run directories: use --keep DIR",
+    "nnodes": "--nnodes is not supported, because prove runs on one machine: use --ranks N",
+    "max_restarts": "--max-restarts is not supported, because prove injects a fixed set of faults: use --spares N",
 }
 
 
@@ -105,7 +106,7 @@ def prove(
                 proof = carry_out(request, folder.path, view)
         except NoProof as error:
             folder.keep = True
-            typer.echo(f"keepstep: nothing is proven: {error}", err=True)
+            typer.echo(f"keepstep: inconclusive: {error}", err=True)
             _say_where(folder)
             raise typer.Exit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL

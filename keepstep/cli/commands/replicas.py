@@ -1,7 +1,7 @@
-"""`keepstep replicas`: which bytes of a job's state have a live twin, and where; of a script, before it is a job.
+"""The `keepstep replicas` command.
 
-With `--ranks` the script is started here, for two updates, and ended: the table is that of a job of so many
-ranks. Nothing of the script behind its second update is carried out.
+With `--ranks`, the script runs locally for two optimizer steps and is then killed. No code after its second
+step is executed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import typer
 from keepstep.cli.job_options import Join, TokenFile, find_job
 
 COMMAND: dict[str, Any] = {
-    # Everything behind the script is the script's own, flags included.
+    # Arguments after SCRIPT go to the script.
     "context_settings": {"allow_interspersed_args": False},
     "options_metavar": "[OPTIONS]",
 }
@@ -53,7 +53,7 @@ def replicas(
         if rest == ["--json"]:
             rest, as_json = [], True
         if rest:
-            raise UsageError(f"what is {rest[0]!r}? to try a script give --ranks N before it")
+            raise UsageError(f"unexpected argument {rest[0]!r}: to inspect a script, put --ranks N before it")
         from keepstep.client.job import replicas_of
 
         table = replicas_of(find_job(target, run, join, token_file))

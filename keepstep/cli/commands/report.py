@@ -1,4 +1,4 @@
-"""`keepstep report`: a run in one look, on a terminal or as a page that can be sent to anybody."""
+"""The `keepstep report` command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PAGE = "report.html"
 
 
 class _Command(TyperCommand):
-    """`--html` without a file is `--html=`: the page goes into the run directory."""
+    """Treats `--html` without a value as `--html=`, which writes the report to the run directory."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         following = [*args[1:], "--"]

@@ -46,7 +46,7 @@ def run(
 
         hand_over(chosen)
     remarks = torchrun_flags.check(given, several_nodes=chosen.endpoint is not None)
-    # Only now: a wrong flag is answered without loading the servers.
+    # Import the servers only now, so that a bad flag is reported quickly.
     if chosen.joins:
         from keepstep.launcher.node import join
 

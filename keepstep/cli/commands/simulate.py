@@ -1,4 +1,4 @@
-"""`keepstep simulate`: a failure trace played through the shipped controller, in virtual time."""
+"""The `keepstep simulate` command."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def simulate(
 
     failures = load(Path(trace))
     if replicas > gpus:
-        raise UsageError(f"--replicas {replicas}: {gpus} ranks cannot hold so many copies")
+        raise UsageError(f"--replicas {replicas} exceeds the number of ranks ({gpus})")
     month = Month(
         ranks=gpus,
         spares=2 * node_gpus if spares is None else spares,

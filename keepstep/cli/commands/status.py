@@ -1,4 +1,4 @@
-"""`keepstep status`: one look at a job, or a look that stays."""
+"""The `keepstep status` command."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def status(
 
 
 def _watch(job: Any, as_json: bool, asked: str, most: int | None) -> None:
-    """Look again until the job ends: drawn in place on a terminal, else printed whenever it has changed."""
+    """Poll until the job ends. Redraw in place on a terminal; otherwise print each change."""
     import sys
 
     from keepstep.client.job import watch_status
@@ -68,5 +68,5 @@ def _print(status: dict[str, Any], as_json: bool, asked: str, *, compact: bool =
 
     console = Console()
     for part in status_parts(status, asked):
-        # A command that is broken over two lines cannot be copied.
+        # Do not wrap text, so that suggested commands can be copied.
         console.print(part, soft_wrap=isinstance(part, Text))

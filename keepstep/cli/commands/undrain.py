@@ -1,4 +1,4 @@
-"""`keepstep undrain NODE`: a drained node may be used again."""
+"""The `keepstep undrain` command."""
 
 from __future__ import annotations
 
@@ -19,4 +19,4 @@ def undrain(
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/undrains", {"node": node})
-    typer.echo(f"{node} may be used again")
+    typer.echo(f"{node} is back in service")

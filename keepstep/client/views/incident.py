@@ -1,6 +1,6 @@
-"""One incident for a human: what happened, a timeline on one axis, who waited for whom, where the evidence lies.
+"""Format an incident: its summary, a timeline, which ranks waited, and where the diagnostics are.
 
-Plain text, the same on a terminal, in a mail and at the top of a bundle.
+The output is plain text, used both on the terminal and as the summary of a bundle.
 """
 
 from __future__ import annotations
@@ -15,21 +15,25 @@ from keepstep.core.replicas.formatting import counted, size
 
 AXIS_WIDTH = 48
 MAX_STANDS = 24
-# What a closed incident leaves to do, by its resolution.
+# The suggested action for a closed incident, by its resolution.
 _TO_DO = {
-    "rebuilt": "nothing for the training; `keepstep status` says whether a spare is left for the next one",
-    "same_map": "nobody died: if it comes again, `keepstep doctor --run DIR` measures the links between the nodes",
-    "restarted_in_setup": "nothing: only the start was lost",
-    "rollback": "`keepstep replicas` shows what has too few copies, or all of them on one node",
-    "unresolved": "the job has ended in it: start it again, from the script's own checkpoint",
-    "after_training": "what the script does after its loop may be missing: do it from the newest whole checkpoint",
-    "observed": 'if the job has ended, start it again; without `--mode observe` what stands under "not done" is done',
-    "unprotected": 'mend what docs/operations.md names under "Alert: protection off", then start the job again',
+    "rebuilt": "none for training; check with `keepstep status` that a spare is left for the next failure",
+    "same_map": "no worker died; if this recurs, measure the links between the nodes with `keepstep doctor --run "
+    "DIR`",
+    "restarted_in_setup": "none: only the startup was repeated",
+    "rollback": "use `keepstep replicas` to find state that has too few copies, or all of them on one node",
+    "unresolved": "the job has exited: restart it from the script's own checkpoint",
+    "after_training": "the code after the training loop may not have run: rerun it from the latest complete checkpoint",
+    "observed": (
+        "restart the job if it has exited; without `--mode observe`, Keepstep takes the action "
+        'under "not done"'
+    ),
+    "unprotected": 'fix the cause (see docs/operations.md, "Alert: protection off"), then restart the job',
 }
 
 
 def in_two_lines(incident: Mapping[str, Any], now_s: float | None = None) -> str:
-    """What and when, then the outcome and its price. `now_s`: Unix time."""
+    """Summarize an incident in two lines: its time and reason, then its outcome. `now_s` is Unix time."""
     when, number = _clock(incident), f"{incident['number']:>3}"
     if when:
         when += f" ({span((time.time() if now_s is None else now_s) - incident['time_s'])} ago)"
@@ -37,7 +41,7 @@ def in_two_lines(incident: Mapping[str, Any], now_s: float | None = None) -> str
 
 
 def outcome_and_price(incident: Mapping[str, Any]) -> str:
-    """How it ended, how long that took, and what was lost; in mode observe what was not done."""
+    """Describe the outcome, duration and lost steps; in observe mode, the action that was skipped."""
     if would := _would(incident):
         return f"{_outcome(incident)}: {would}"
     if incident["state"] == "open":
@@ -48,7 +52,7 @@ def outcome_and_price(incident: Mapping[str, Any]) -> str:
 
 
 def span(seconds: float) -> str:
-    """A time that has passed, for people: 12 s, 3 min, 2 h 5 min, 4 days."""
+    """Format an elapsed time, such as "12 s", "3 min", "2 h 5 min" or "4 days"."""
     minutes = int(seconds // 60)
     if minutes < 1:
         return f"{max(0, int(seconds))} s"
@@ -58,12 +62,12 @@ def span(seconds: float) -> str:
 
 
 def story(incident: Mapping[str, Any]) -> str:
-    """One incident in full, as lines of plain text."""
+    """Describe an incident in full, as plain text."""
     lines = [f"incident {incident['number']}: {incident.get('reason', '')}", ""]
     evidence = incident.get("evidence") or {}
     facts = {
         "when": _clock(incident),
-        "cause": "a planned move" if _is_move(incident) else incident.get("cause"),
+        "cause": "planned migration" if _is_move(incident) else incident.get("cause"),
         "victims": "; ".join(
             f"rank {victim['rank']} (worker {victim['worker']} on {victim['node']})"
             + (f": {victim['reason']}" if victim["reason"] != incident.get("reason") else "")
@@ -72,7 +76,7 @@ def story(incident: Mapping[str, Any]) -> str:
         "blame": _blame(incident),
         "decision": _decision(incident),
         "not done": _would(incident),
-        "verdict": _verdict(incident),
+        "plan": _verdict(incident),
         "outcome": _outcome(incident),
         "inexact": incident.get("inexact_reason"),
         "steps lost": incident.get("steps_lost", 0),
@@ -93,7 +97,7 @@ def story(incident: Mapping[str, Any]) -> str:
 
 
 def timeline(incident: Mapping[str, Any]) -> list[str]:
-    """Each phase where it lies between the first evidence and the resumption; then the slowest ranks."""
+    """Draw each phase between the first sign of failure and resumption, followed by the slowest ranks."""
     from keepstep.ledger.incidents import PHASES
 
     phases: Mapping[str, float] = incident.get("phases_s", {})
@@ -113,7 +117,7 @@ def timeline(incident: Mapping[str, Any]) -> list[str]:
 
 
 def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
-    """A bar from `start`; a phase too short to be seen leaves a mark where it was."""
+    """Draw a bar from `start`. A phase too short to be visible is drawn as a thin mark."""
     if not whole or not length:
         return ""
     first = min(AXIS_WIDTH - 1, round(AXIS_WIDTH * start / whole))
@@ -129,8 +133,8 @@ def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: fl
     title = "each rank" if len(members) < 16 else "the slowest ranks"
     lines = [
         "",
-        f"  {title}, from the announcement on",
-        "  (. ends its step or builds the model, c connect, v vote, t transfer, - until its first new step)",
+        f"  {title}, since the new generation was announced",
+        "  (. finish the step or build the model, c connect, v vote, t transfer, - until the first new step)",
     ]
     for member in sorted(members, key=lambda one: (one.get("rank") is None, one.get("rank"), one["worker"])):
         resumed, parts = float(member.get("resumed_s") or 0.0), member_parts(member)
@@ -140,7 +144,7 @@ def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: fl
             start = max(0.0, start)
             bar = _bar(announced + start, max(0.0, end - start), whole, name[0]).replace("▏", name[0])
             drawn = _over(drawn, bar)
-        # Who has no rank any more gave it away: it took part until the switch.
+        # A member without a rank was a migration source, and took part only until the switch.
         left = member.get("rank") is None
         who = f"worker {member['worker']}" if left else f"rank {member['rank']}"
         lines.append(f"  {who:<11} {'left' if left else f'{resumed:.4f}':>10}  {drawn}".rstrip())
@@ -148,9 +152,9 @@ def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: fl
 
 
 def member_parts(member: Mapping[str, Any]) -> list[tuple[str, float, float]]:
-    """(name, start, end) of what a member did, in seconds from the announcement; what took no time is left out.
+    """Return a member's phases as (name, start, end), in seconds since the announcement.
 
-    Ledgers of earlier versions do not say when: there the parts follow each other.
+    Empty phases are omitted. Older ledgers have no timestamps, so their phases are placed back to back.
     """
     connect_s, vote_s, transfer_s = (
         float(member.get(name) or 0.0) for name in ("connect_s", "vote_s", "transfer_s")
@@ -158,7 +162,7 @@ def member_parts(member: Mapping[str, Any]) -> list[tuple[str, float, float]]:
     voted_s = float(member.get("voted_s", connect_s + vote_s))
     received_s = float(member.get("received_s", voted_s + transfer_s))
     if transfer_s:
-        # A node may tell its workers' verdicts together, after one of them has its state already.
+        # A node may report its workers' votes in one batch, after one of them has received its state.
         voted_s = min(voted_s, received_s - transfer_s)
     parts = [
         ("connect", voted_s - vote_s - connect_s, voted_s - vote_s),
@@ -169,48 +173,48 @@ def member_parts(member: Mapping[str, Any]) -> list[tuple[str, float, float]]:
 
 
 def _over(below: str, above: str) -> str:
-    """Text drawn over another: what is drawn later gives way to what stands there already."""
+    """Overlay two lines of text. Where both have a character, the one already drawn in `below` stays."""
     width = max(len(below), len(above))
     pairs = zip(below.ljust(width), above.ljust(width), strict=True)
     return "".join(mark if mark != " " else other for mark, other in pairs)
 
 
 def _moves(moves: Sequence[Mapping[str, Any]], incident: Mapping[str, Any]) -> list[str]:
-    """Which ranks went where, why, and what was done before the switch, while training went on."""
-    lines = ["", "  moved, while training went on"] if moves else []
+    """List each migration with its reason and the work done before the switch."""
+    lines = ["", "  migrated while training continued"] if moves else []
     for move in moves:
         lines.append(
             f"    rank {move['rank']}: worker {move['source']} -> {move['target']}: {move['reason']}"
         )
         ahead = []
         if move.get("copied_bytes"):
-            ahead.append(f"{size(move['copied_bytes'])} copied ahead in {_seconds(move.get('copy_s'))}")
+            ahead.append(f"{size(move['copied_bytes'])} pre-copied in {_seconds(move.get('copy_s'))}")
         if move.get("asked_s") is not None and incident.get("opened_s") is not None:
             ahead.append(f"{_seconds(incident['opened_s'] - move['asked_s'])} from the request to the switch")
         lines += [f"      {', '.join(ahead)}"] if ahead else []
     return lines
 
 
-# ---- evidence -----------------------------------------------------------------------------------
+# ---- diagnostics --------------------------------------------------------------------------------
 
 
 def _stands(incident: Mapping[str, Any]) -> list[str]:
-    """How the ranks stood when the generation ended: those that did not live first, then by their wait."""
+    """List the state of each rank when the generation ended: dead ranks first, then by time waited."""
     stands: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("stands") or []
     if not stands:
         return []
     generation = (incident.get("gathered") or {}).get("generation")
-    # Its agent may have been asked before it had noted the end.
+    # An agent may have been queried before it saw its worker exit.
     ends = {
         victim["worker"]: say_status(victim["status"])
         for victim in incident.get("victims", ())
         if victim.get("status") is not None
     }
-    lines = ["", f"  how the ranks stood at the end of generation {generation}"]
+    lines = ["", f"  rank states at the end of generation {generation}"]
     for stand in stands[:MAX_STANDS]:
         doing = f"step {stand['step']}, phase {str(stand['phase']).lower()}"
         if not stand["alive"]:
-            doing += f", dead ({stand.get('ended') or ends.get(stand['worker'], 'not known how')})"
+            doing += f", dead ({stand.get('ended') or ends.get(stand['worker'], 'cause unknown')})"
         elif stand.get("state") == "T":
             doing += ", stopped"
         elif stand["waited_s"]:
@@ -220,16 +224,16 @@ def _stands(incident: Mapping[str, Any]) -> list[str]:
             f"    rank {stand['rank']:<4} worker {stand['worker']:<4} on {stand['node']}: {doing}{where}"
         )
     if len(stands) > MAX_STANDS:
-        lines.append(f"    ... and {len(stands) - MAX_STANDS} more (--json has them)")
+        lines.append(f"    ... and {len(stands) - MAX_STANDS} more (--json lists them all)")
     return lines
 
 
 def _seen(evidence: Mapping[str, Any]) -> list[str]:
-    """What the agents told of suspects before anything was decided, by worker."""
+    """List what the agents reported about each suspect worker before the decision."""
     lines: list[str] = []
     for worker, facts in evidence.items():
-        lines += ["", f"  seen of worker {worker} before the decision"]
-        for name, value in facts.items() if isinstance(facts, Mapping) else [("said", facts)]:
+        lines += ["", f"  observations of worker {worker} before the decision"]
+        for name, value in facts.items() if isinstance(facts, Mapping) else [("report", facts)]:
             if isinstance(value, list):
                 lines += [f"    {name}:", *(f"      {line}" for line in value)]
             else:
@@ -242,7 +246,10 @@ def _files(incident: Mapping[str, Any]) -> list[str]:
     nodes: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("nodes") or []
     if not nodes:
         return []
-    lines = ["", "  evidence (under each node's run directory; `keepstep incidents bundle` packs it)"]
+    lines = [
+        "",
+        "  diagnostics (in each node's run directory; collect them with `keepstep incidents bundle`)",
+    ]
     asked = [node for node in nodes if len(node) > 1]
     for node in asked:
         if "error" in node:
@@ -252,20 +259,20 @@ def _files(incident: Mapping[str, Any]) -> list[str]:
         lines += [f"    {'':>{len(node['node'])}}  {folder}/" for folder in node.get("workers") or ()]
         lines += [f"      kernel: {line}" for line in (node.get("notable") or ())[-5:]]
     if len(asked) < len(nodes):
-        lines.append(f"    and on {len(nodes) - len(asked)} nodes that were not asked to tell of it")
+        lines.append(f"    and on {len(nodes) - len(asked)} nodes that were not asked for a summary")
     return lines
 
 
-# ---- words --------------------------------------------------------------------------------------
+# ---- summary fields -----------------------------------------------------------------------------
 
 
 def _would(incident: Mapping[str, Any]) -> str:
-    """What mode observe decided and did not do."""
+    """Return the action that observe mode decided on but did not take."""
     return str((incident.get("would") or {}).get("text", ""))
 
 
 def _blame(incident: Mapping[str, Any]) -> str:
-    """Who stood outside; that nobody did is news only where nobody is known to be lost."""
+    """Describe which rank was missing from the collective. "None" is shown only if there are no victims."""
     blame = incident.get("blame") or {}
     return "" if blame.get("kind") == "nobody" and incident.get("victims") else str(blame.get("text", ""))
 
@@ -288,21 +295,21 @@ def _outcome(incident: Mapping[str, Any]) -> str:
     words = {
         "rebuilt": "rebuilt from live copies",
         "same_map": "resumed with the same workers",
-        "restarted_in_setup": "restarted from the script's start (setup)",
+        "restarted_in_setup": "restarted the script (failure during setup)",
         "rollback": "rolled back",
         "unresolved": "not resolved",
         "observed": "observed only",
-        "after_training": "not repaired: all steps were finished",
-        "unprotected": "not repaired: protection was off",
+        "after_training": "not recovered: all steps had finished",
+        "unprotected": "not recovered: protection was off",
     }
     outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
     return outcome if incident.get("bit_exact", True) else f"{outcome}, not bit for bit"
 
 
 def _to_do(incident: Mapping[str, Any]) -> str:
-    """For whoever was paged; the runbook has more."""
+    """Return the suggested action for the on-call engineer. The runbook has the details."""
     if incident["state"] == "open":
-        return 'look again in a minute; if it stays open: docs/operations.md, "Alert: incident open"'
+        return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
     words = _TO_DO.get(str(incident.get("resolution")), "")
     return words if incident.get("bit_exact", True) else f'{words}; docs/operations.md, "Alert: inexact"'
 
@@ -313,7 +320,7 @@ def _copied(incident: Mapping[str, Any]) -> str:
 
 
 def _verdict(incident: Mapping[str, Any]) -> str | None:
-    """What the ranks agreed on; after a move that nothing disturbed, only where it happened."""
+    """Describe the recovery plan, or for a migration without failures, the step of the switch."""
     if incident.get("resolution") == "moved" and incident.get("target") is not None:
         return f"all ranks switched after {counted(incident['target'], 'committed step')}"
     verdict: str | None = incident.get("verdict")
@@ -321,7 +328,7 @@ def _verdict(incident: Mapping[str, Any]) -> str | None:
 
 
 def _is_move(incident: Mapping[str, Any]) -> bool:
-    """A planned move in which nobody died."""
+    """Return whether the incident is a planned migration in which no worker died."""
     return incident.get("cause") == "migration" and not incident.get("victims")
 
 

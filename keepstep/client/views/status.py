@@ -1,4 +1,4 @@
-"""What `keepstep run` shows while the job runs: the rank table, the incident as it unfolds, the last word."""
+"""Render a job's status for `keepstep run` and `keepstep status`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.ledger.incidents import PHASES
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-MAX_ROWS = 64  # of a larger world only what differs is listed
+MAX_ROWS = 64  # larger jobs list only unusual rows
 MAX_AWAY_TOLD = 4
 _STATE_STYLES = {
     "playing": "green",
@@ -27,7 +27,7 @@ _STATE_STYLES = {
 
 
 def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
-    """The live table for a terminal (see `keepstep.ledger.status`); None before the first picture."""
+    """Return the live table for a status (see `keepstep.ledger.status`), which is None at startup."""
     from rich.console import Group
     from rich.text import Text
 
@@ -40,7 +40,7 @@ def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
 
 
 def rank_table(status: Mapping[str, Any]) -> RenderableType:
-    """The job in a line; below it workers by rank, then the spares."""
+    """Return a summary line and a table of the workers by rank, followed by the spares."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -67,9 +67,9 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
         odd = [
             row for row in rows if row["state"] not in ("playing", "ended") or (row["step"] or 0) < newest - 1
         ]
-        table.caption = f"{total} workers; shown are {min(len(odd), MAX_ROWS)} spares and ranks that differ"
+        table.caption = f"{total} workers; showing {min(len(odd), MAX_ROWS)} spares and unusual ranks"
         rows = odd[:MAX_ROWS]
-    unplaced = status["generation"] is None  # nobody has a rank yet: most will get one
+    unplaced = status["generation"] is None  # ranks are not assigned yet, so these are not spares
     for row in rows:
         state = Text(row["state"], style=_STATE_STYLES.get(row["state"], ""))
         rank = str(row["rank"]) if row["rank"] is not None else "-" if unplaced else "spare"
@@ -85,9 +85,9 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
 
 
 def protection_line(status: Mapping[str, Any]) -> str:
-    """One line when a failure would not be repaired; else nothing."""
+    """Return a warning if a failure would not be recovered, and otherwise an empty string."""
     if status.get("mode") == "observe":
-        return "observe: failures are watched and told, nothing is done about them"
+        return "observe mode: failures are detected and reported, but not recovered"
     shield = status.get("protection")
     if not shield or shield["on"]:
         return ""
@@ -97,7 +97,7 @@ def protection_line(status: Mapping[str, Any]) -> str:
 
 
 def node_table(status: Mapping[str, Any]) -> RenderableType | None:
-    """The nodes, where there is more than one or one is not well; else None. Of many those that are not well."""
+    """Return the node table, or None for one connected node. Large jobs list only unconnected nodes."""
     from rich.table import Table
     from rich.text import Text
 
@@ -110,13 +110,13 @@ def node_table(status: Mapping[str, Any]) -> RenderableType | None:
         shown = troubled[:MAX_ROWS]
         if not shown:
             return Text(f"{len(nodes)} nodes, all connected")
-        table.caption = f"{len(nodes)} nodes; shown are {len(shown)} that are not connected"
+        table.caption = f"{len(nodes)} nodes; showing {len(shown)} that are not connected"
     for name in ("node", "agent", "ranks", "spares", "slots", "labels"):
         table.add_column(name, justify="right" if name in ("spares", "slots") else "left")
     for node in shown:
         state = str(node.get("state") or "connected")
         if node.get("silent_s"):
-            state += f", silent for {node['silent_s']:.1f} s"
+            state += f", no heartbeat for {node['silent_s']:.1f} s"
         labels = ", ".join(f"{name}={value}" for name, value in node.get("labels", {}).items())
         table.add_row(
             str(node["node"]),
@@ -130,7 +130,7 @@ def node_table(status: Mapping[str, Any]) -> RenderableType | None:
 
 
 def _shortened(ranks: Sequence[int]) -> str:
-    """Ranks as ranges: "0-7, 12"."""
+    """Format ranks as ranges, such as "0-7, 12"."""
     parts: list[list[int]] = []
     for rank in sorted(ranks):
         if parts and rank == parts[-1][1] + 1:
@@ -141,7 +141,7 @@ def _shortened(ranks: Sequence[int]) -> str:
 
 
 def standing_lines(status: Mapping[str, Any]) -> list[str]:
-    """What stands beside the tables: protection, spares, records; only what there is to say."""
+    """Return the lines below the tables: protection, spares, backups, failover, migrations and backfill."""
     lines = []
     if off := protection_line(status):
         lines.append(off)
@@ -152,19 +152,19 @@ def standing_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))
     lines += _away_lines(status.get("nodes") or ())
     if unkept := status.get("unkept_ranks"):
-        lines.append(f"records not held elsewhere: ranks {_shortened(unkept)}")
+        lines.append(f"per-rank state without a backup: ranks {_shortened(unkept)}")
     if len(deputies := status.get("deputies") or ()) > 1:
-        lines.append(f"should the controller be lost, one of {', '.join(deputies)} goes on in its place")
+        lines.append(f"if the controller fails, one of {', '.join(deputies)} will replace it")
     lines += [_move_line(move) for move in status.get("moves") or ()]
     lines += [f"node {node} is drained: {why}" for node, why in (status.get("draining") or {}).items()]
     stages = Counter(str(job["stage"]) for job in status.get("fill") or ())
     if stages:
-        lines.append("fill jobs: " + ", ".join(f"{count} {stage}" for stage, count in stages.items()))
+        lines.append("backfill jobs: " + ", ".join(f"{count} {stage}" for stage, count in stages.items()))
     return lines
 
 
 def _spares_line(spares: Mapping[str, int], wanted: int, slots_free: int) -> str:
-    """How many are ready, and what it means when none is."""
+    """Count the spares by state, and explain the consequence if none is ready."""
     line = "spares: " + (", ".join(f"{count} {state}" for state, count in spares.items() if count) or "none")
     ready = sum(spares.values()) - spares["starting"]
     if ready >= wanted:
@@ -172,16 +172,16 @@ def _spares_line(spares: Mapping[str, int], wanted: int, slots_free: int) -> str
     if ready:
         return f"{line} of {wanted}"
     if spares["starting"] or slots_free:
-        return f"{line} of {wanted}: until one is ready, a failure waits for its start"
-    return f"{line} of {wanted}, and no slot is free for one: bring a node (keepstep agent --join)"
+        return f"{line} of {wanted}: recovery would have to wait for one to start"
+    return f"{line} of {wanted}, and no free slot: add a node (keepstep agent --join)"
 
 
 def _away_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Agents without which nobody can tell how their ranks are, and what helps."""
+    """List the unreachable agents that have ranks, each with a suggested fix."""
     away = [node for node in nodes if node["ranks"] and node.get("state") in ("silent", "disconnected")]
     cures = {
-        "silent": "look at its machine and its network",
-        "disconnected": "start it again by the same command, and it takes its workers over",
+        "silent": "check its machine and network",
+        "disconnected": "restart it with the same command, and it will adopt its workers",
     }
     lines = [
         f"the agent of {node['node']} is {node['state']} (ranks {_shortened(node['ranks'])}): {cures[node['state']]}"
@@ -191,14 +191,14 @@ def _away_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _move_line(move: Mapping[str, Any]) -> str:
-    """How far a planned move is, and why it is made."""
+    """Describe a migration's stage and reason."""
     target = "" if move["target"] is None else f" to worker {move['target']}"
-    waits = f", waits for {move['waits']}" if move["waits"] else ""
-    return f"rank {move['rank']} moves{target}: {move['stage']}{waits} ({move['reason']})"
+    waits = f", waiting for {move['waits']}" if move["waits"] else ""
+    return f"migrating rank {move['rank']}{target}: {move['stage']}{waits} ({move['reason']})"
 
 
 def progress_line(status: Mapping[str, Any] | None) -> str:
-    """The same in one line, for a log."""
+    """Summarize the status in one line, for logs. `keepstep demo` matches these lines by their start."""
     if status is None:
         return ""
     if status["waiting_for"]:
@@ -210,42 +210,43 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
 
 
 def waiting_line(status: Mapping[str, Any], now_s: float | None = None) -> str:
-    """What is waited for, and how long that may go on. `now_s`: Unix time."""
+    """Describe what the job is waiting for, and when it times out. `now_s` is Unix time."""
     until_s = status.get("gives_up_s")
     left_s = None if until_s is None else until_s - (time.time() if now_s is None else now_s)
-    limit = "" if left_s is None else f"; in {span(left_s)} the job gives up, with exit code 75"
+    limit = "" if left_s is None else f"; in {span(left_s)} the job will exit with code 75"
     return f"waiting for {status['waiting_for']}{limit}"
 
 
 def silence_line(status: Mapping[str, Any]) -> str:
-    """Why nobody answers for a job that has no end, what becomes of its training, and what to type."""
+    """Explain why an unfinished job's controller is not responding, the effect on training, and the fix."""
     if where := status.get("goes_on_at"):
         token = shlex.quote(f"{status['run_dir']}/token")
         return (
-            "this controller is gone; another node has taken its place, and the job goes on there:\n"
+            "this controller is down; another node has replaced it, and the job continues there:\n"
             f"  keepstep status --join {where} --token-file {token}"
         )
     if status["state"] == "unreachable":
         return (
             f"{status['silence']}\n{_maybe_dead(status) if status.get('ran_here') else ''}"
-            "  What stands here is the ledger's, and training may go on. Ask the controller itself, from any machine:\n"
+            "  This status is from the ledger, and training may still be running. Query the controller "
+            "from any machine:\n"
             "  keepstep status --join HOST:PORT --token-file FILE"
         )
     if status["state"] != "lost":
         return ""
-    gone = "the controller is gone and wrote no end: it was killed, or its machine went down"
+    gone = "the controller died without recording an end: it was killed, or its machine went down"
     if not status.get("again"):
         return (
-            f"{gone}. Its workers ended with it: start the job again, from the script's own checkpoint\n"
-            "  what was written last: keepstep logs"
+            f"{gone}. Its workers exited with it: restart the job from the script's own checkpoint\n"
+            "  to see the last output: keepstep logs"
         )
-    limit = "until 10 minutes after its death (the nodes' --isolation-timeout)"
-    training = f"TRAINING GOES ON without it, {limit}"
+    limit = "for up to 10 minutes after it died (the nodes' --isolation-timeout)"
+    training = f"TRAINING CONTINUES without it, {limit}"
     if status.get("ranks_beside"):
-        training = f"The ranks of its node ended with it, and THE OTHERS WAIT for them, {limit}"
+        training = f"The ranks on its node exited with it, and THE OTHER RANKS WAIT for them, {limit}"
     return (
         f"{gone}\n  {training}\n{_heirs_line(status)}"
-        "  start it again within that time: the nodes come back by themselves, what failed meanwhile is repaired:\n"
+        "  restart it within that time; the nodes will reconnect, and failed ranks will be recovered:\n"
         f"  {status['again']}"
     )
 
@@ -253,24 +254,30 @@ def silence_line(status: Mapping[str, Any]) -> str:
 def _heirs_line(status: Mapping[str, Any]) -> str:
     if not (heirs := status.get("heirs")):
         return ""
-    return f"  One of {', '.join(heirs)} should take its place within half a minute: look again then. If none does,\n"
+    return (
+        f"  One of {', '.join(heirs)} should replace it within 30 seconds: check again then. If none does,\n"
+    )
 
 
 def _maybe_dead(status: Mapping[str, Any]) -> str:
-    """What to do where nobody can tell any more whether the process lives. The ledger's lock keeps a second one out."""
-    dead = "  If this machine was restarted since, its controller is dead"
+    """Suggest a fix when it is unknown whether the controller is alive.
+
+    Restarting is safe, because the ledger's lock keeps a second controller out.
+    """
+    dead = "  If this machine has rebooted since, its controller is dead"
     if not status.get("again"):
-        return f"{dead}, and its workers with it: start the job again, from the script's own checkpoint\n"
+        return f"{dead}, and so are its workers: restart the job from the script's own checkpoint\n"
     return (
-        f"{_heirs_line(status)}{dead}: start it again, within 10 minutes of its death (one that lives after all is not disturbed):\n"
+        f"{_heirs_line(status)}{dead}: restart it within 10 minutes of its death "
+        "(this is safe even if it is still running):\n"
         f"  {status['again']}\n"
     )
 
 
 def incident_line(incident: Mapping[str, Any] | None, *, asked: str = "", now_s: float | None = None) -> str:
-    """The newest incident: how long ago, what happened, how it ended or how far it is, and what tells more.
+    """Summarize the latest incident: its age, reason, and outcome or progress.
 
-    `asked`: options that name the job; `now_s`: Unix time.
+    `asked` holds the flags that select the job, for the suggested command. `now_s` is Unix time.
     """
     if incident is None:
         return ""
@@ -292,7 +299,7 @@ def incident_line(incident: Mapping[str, Any] | None, *, asked: str = "", now_s:
 
 
 def end_line(status: Mapping[str, Any]) -> str:
-    """How an ended job came to its end, and after how long."""
+    """Describe a finished job's exit code, duration and reason."""
     code, began_s, ended_s = status["exit_code"], status["started_s"], status["ended_s"]
     took = f" after {ended_s - began_s:.1f} s" if began_s is not None and ended_s is not None else ""
     return (
@@ -307,9 +314,9 @@ def status_group(status: dict[str, Any], asked: str = "") -> RenderableType:
 
 
 def status_parts(status: dict[str, Any], asked: str) -> list[RenderableType]:
-    """Tables and lines, top down: ranks, nodes, what stands beside them, the newest incident, the end.
+    """Return the status display in order: ranks, nodes, summary lines, the latest incident and the end.
 
-    `asked`: the options that named the job, for the commands that are proposed.
+    `asked` holds the flags that select the job, for suggested commands.
     """
     from rich.text import Text
 

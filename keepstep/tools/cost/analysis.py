@@ -1,4 +1,4 @@
-"""What a buyer asks: what does it cost a year, how many spares are worth it, what matters most, what speaks against it."""
+"""Compute each strategy's annual cost, the best number of spares, sensitivities and caveats."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUOTED = (0.5, 0.3)  # the shares of theoretical performance that vendors quote 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """One strategy. Waste, idle spares and money are those of a year; `job_h`: how long the job takes, if asked."""
+    """The annual figures of one strategy. `job_h` is the expected job duration, if a length was given."""
 
     strategy: Strategy
     goodput: float
@@ -31,7 +31,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spares:
-    """The number of spares of one kind that costs least, what that comes to in a year, and the idle part of it."""
+    """The cheapest number of spares of one size, its annual cost, and the idle part of that cost."""
 
     unit_gpus: int
     count: int
@@ -41,7 +41,7 @@ class Spares:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Influence:
-    """A year's money when one input is halved and doubled, all others kept: the user's own way, and live migration."""
+    """The annual cost with one input halved and doubled, for the user's checkpoints and for live migration."""
 
     name: str
     today: tuple[float, float]
@@ -61,14 +61,14 @@ class Analysis:
     rows: tuple[Row, ...]
     spares: tuple[Spares, ...]
     influences: tuple[Influence, ...]
-    quoted: dict[float, float]  # share of time that trains -> the mean time to failure that brings it there
+    quoted: dict[float, float]  # goodput -> the mean time to failure that results in it
 
     def row(self, key: str) -> Row | None:
         return next((row for row in self.rows if row.strategy.key == key), None)
 
 
 def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: World | None = None) -> Analysis:
-    """Both engines over all strategies, and what follows from them."""
+    """Evaluate every strategy with both the closed form and the simulation."""
     rows = []
     for strategy in strategies(inputs):
         share = goodput(strategy, inputs)
@@ -95,13 +95,15 @@ def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: Wor
 
 
 def yearly(strategy: Strategy, inputs: Inputs) -> float:
-    """A year's money for GPUs that bring no new steps: those of the job, and idle spares."""
+    """Return the annual cost of the job's unproductive GPU time and of its idle spares."""
     return ((1 - goodput(strategy, inputs)) * inputs.gpus + strategy.idle_gpus) * YEAR_H * inputs.gpu_hour
 
 
 def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
-    """The cheapest number, of all that can make a difference (nothing says that the cost falls and rises only once)."""
-    away = inputs.resolved * inputs.lead_time_h / inputs.mttf_h  # on average, if spares never ran out
+    """Find the cheapest number of spares. Try every plausible count, as the cost may have local minima."""
+    away = (
+        inputs.resolved * inputs.lead_time_h / inputs.mttf_h
+    )  # mean number of machines in repair, if spares never ran out
     most = min(MOST_SPARES, math.ceil(away + 6 * math.sqrt(away) + 3))
     costs = [yearly(migration(inputs, count, unit_gpus), inputs) for count in range(most + 1)]
     count = costs.index(min(costs))
@@ -110,7 +112,7 @@ def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
 
 
 def influences(inputs: Inputs) -> list[Influence]:
-    """Which input matters most, first. Price and number of GPUs scale everything alike and are left out."""
+    """Return the sensitivities, largest first. Price and GPU count scale all costs and are omitted."""
     changes: dict[str, Callable[[float], Inputs]] = {
         "mean time to failure": lambda f: replace(inputs, mttf_h=inputs.mttf_h * f),
         "checkpoint interval": lambda f: replace(inputs, interval_h=inputs.interval_h * f),
@@ -137,7 +139,10 @@ def influences(inputs: Inputs) -> list[Influence]:
 
 
 def mttf_for(share: float, inputs: Inputs) -> float:
-    """The mean time to failure, in hours, at which the user's own way trains only that share of the time; 0 if none does."""
+    """Return the mean time to failure, in hours, at which the user's checkpoints give this goodput.
+
+    Returns infinity if that goodput cannot be reached.
+    """
     low, high = 1e-4, 1e7
     for _ in range(100):
         middle = (low * high) ** 0.5
@@ -147,7 +152,7 @@ def mttf_for(share: float, inputs: Inputs) -> float:
 
 
 def body(analysis: Analysis) -> dict[str, Any]:
-    """The analysis as JSON takes it: hours, GPU-hours and money of a year."""
+    """Return the analysis as JSON values. GPU-hours and costs are per year."""
     inputs = analysis.inputs
     return {
         "inputs": {name: getattr(inputs, name) for name in inputs.__slots__},
@@ -181,7 +186,7 @@ def body(analysis: Analysis) -> dict[str, Any]:
 
 
 def against(analysis: Analysis) -> list[str]:
-    """What speaks against buying live migration, in sentences with the figures of this cluster."""
+    """Return the arguments against live migration, with this cluster's figures."""
     inputs = analysis.inputs
     today, moving = analysis.row("checkpoint"), analysis.row("migration")
     assert today is not None and moving is not None
@@ -191,40 +196,46 @@ def against(analysis: Analysis) -> list[str]:
         extra = tuned.money - moving.money
         more = f"saves {money(extra)} more" if extra >= 0 else f"costs {money(-extra)} more than that"
         said.append(
-            f"A well-tuned checkpoint interval alone ({hours(tuned.strategy.interval_h)}) reaches {tuned.goodput:.1%} and saves "
-            f"{money(today.money - tuned.money)} a year, with nothing to buy; live migration {more}."
+            f"A well-tuned checkpoint interval alone ({hours(tuned.strategy.interval_h)}) reaches "
+            f"{tuned.goodput:.1%} goodput and saves {money(today.money - tuned.money)} a year at no "
+            f"extra cost; live migration {more}."
         )
     cheapest = min(analysis.rows, key=lambda row: row.money)
     if cheapest is not moving:
-        note = ", though with smaller batches while a group is away" if cheapest.strategy.groups else ""
-        said.append(f"With these inputs {cheapest.strategy.name} costs least: {money(cheapest.money)}{note}.")
+        note = ", though with smaller batches while a group is down" if cheapest.strategy.groups else ""
+        said.append(
+            f"With these inputs, the cheapest strategy is {cheapest.strategy.name}: "
+            f"{money(cheapest.money)}{note}."
+        )
     spares = max(1, moving.strategy.spares)
     year = YEAR_H * inputs.gpu_hour
     said.append(
-        f"Spares stand idle: {spares} cost{'s' if spares == 1 else ''} {money(spares * inputs.node_gpus * year)} a year as whole nodes, "
-        f"{money(spares * year)} as single ranks; but a node that is lost needs {inputs.node_gpus} of those at once."
+        f"Spares are idle: {spares} cost{'s' if spares == 1 else ''} {money(spares * inputs.node_gpus * year)} "
+        f"a year as whole nodes, or {money(spares * year)} as single ranks, but replacing a lost node "
+        f"takes {inputs.node_gpus} single ranks."
     )
     said.append(
-        f"That {inputs.resolved:.0%} of failures are resolved, each in {hours(inputs.recovery_h)}, is an assumption: put in what you "
-        "measured (`keepstep simulate` plays your own failures)."
+        f"The model assumes that {inputs.resolved:.0%} of failures are resolved, each in "
+        f"{hours(inputs.recovery_h)}. Use your own measurements instead (`keepstep simulate` replays "
+        "your failure trace)."
     )
     return said
 
 
 def money(amount: float) -> str:
-    """$6.53M, $307k, $12."""
+    """Format an amount of money, such as $6.53M, $307k or $12."""
     return f"${count(amount)}"
 
 
 def count(amount: float) -> str:
-    """6.53M, 307k, 12."""
+    """Format a count, such as 6.53M, 307k or 12."""
     if amount >= 999_500:
         return f"{amount / 1e6:,.{0 if amount >= 99.95e6 else 2}f}M"
     return f"{amount / 1e3:,.0f}k" if amount >= 1000 else f"{amount:,.0f}"
 
 
 def hours(time_h: float) -> str:
-    """A time for people: 3 h, 41 min, 30 s."""
+    """Format a duration given in hours, such as 3 h, 41 min or 30 s."""
     for unit, length_h in (("d", 24.0), ("h", 1.0), ("min", 1 / 60)):
         if time_h >= (2 * length_h if unit == "d" else length_h):
             return f"{time_h / length_h:.3g} {unit}"

@@ -1,4 +1,4 @@
-"""One picture: what each strategy costs a year, and how that changes with the number of spares."""
+"""Chart the annual cost by strategy and by number of spares."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ WASTE, IDLE, INK = "#1f4e79", "#9ec5e8", "#333333"
 
 
 def png(analysis: Analysis) -> bytes:
-    """The chart as a PNG file's bytes. Raises ImportError without matplotlib."""
+    """Return the chart as PNG data. Raises ImportError without matplotlib."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -26,11 +26,11 @@ def png(analysis: Analysis) -> bytes:
         names = [row.strategy.name for row in rows]
         wasted = [row.wasted_gpu_h * inputs.gpu_hour / 1e6 for row in rows]
         idle = [row.idle_gpu_h * inputs.gpu_hour / 1e6 for row in rows]
-        bars.barh(names, wasted, color=WASTE, label="no new steps")
+        bars.barh(names, wasted, color=WASTE, label="wasted GPU time")
         bars.barh(names, idle, left=wasted, color=IDLE, label="idle spares")
         for place, row in enumerate(rows):
             bars.annotate(f" {row.goodput:.1%}", (wasted[place] + idle[place], place), va="center", color=INK)
-        bars.set_xlabel("million $ a year; beside the bar: goodput")
+        bars.set_xlabel("million $ a year (bar labels show goodput)")
         bars.set_title(f"{inputs.gpus:,} GPUs, a failure every {inputs.mttf_h:.3g} h", loc="left", color=INK)
         bars.legend(frameon=False, loc="lower right")
         if price := inputs.gpu_hour:

@@ -1,4 +1,4 @@
-"""The first engine: the expected goodput of a strategy, in closed form."""
+"""The expected goodput of a strategy, in closed form."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from keepstep.tools.cost.strategies import Strategy, in_place
 
 
 def goodput(strategy: Strategy, inputs: Inputs) -> float:
-    """The share of the job's time that brings new steps, 0 to 1; idle spares are not in it."""
+    """Return the share of the job's time spent on new steps, from 0 to 1. Idle spares are not included."""
     if strategy.groups:
         return _dropping(strategy, inputs.mttf_h)
     mttf_h = inputs.mttf_h
     share = in_place(inputs, strategy.spares, strategy.resolved, strategy.restart_h)
     lost_mttf_h = mttf_h / (1 - share) if share < 1 else math.inf
-    # What is resolved in place only stretches the time; a failure during a recovery begins it anew.
+    # A failure resolved in place only adds time. A failure during a recovery restarts that recovery.
     stretch = math.exp(min(500.0, share * strategy.recovery_h / mttf_h))
     segment_h = (strategy.interval_h * (1 + strategy.overhead) + strategy.write_h) * stretch
     wall_h = wall_per_segment(segment_h, strategy.restart_h, lost_mttf_h, mttf_h)
@@ -24,7 +24,11 @@ def goodput(strategy: Strategy, inputs: Inputs) -> float:
 
 
 def _dropping(strategy: Strategy, mttf_h: float) -> float:
-    """Each group fails by itself and is away until its machine is replaced; all others stand for a moment."""
+    """Return the goodput of replica dropping.
+
+    Groups fail independently. A failed group is down until its machine is replaced, and the others pause
+    briefly.
+    """
     away = unavailable(1 / (mttf_h * strategy.groups), strategy.restart_h)
     stalls = (1 - away) * strategy.recovery_h / mttf_h
     return max(0.0, 1 - away) * math.exp(-stalls) / (1 + strategy.overhead)

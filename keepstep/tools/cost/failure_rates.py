@@ -1,4 +1,4 @@
-"""How often a GPU fails, measured: from a job's ledger, or from a failure trace."""
+"""Derive a failure rate from the options, a job's ledger or a failure trace."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ DEFAULT_PER_1000_NODE_DAYS = 6.5
 
 
 def job_mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: float) -> float:
-    """The job's mean time to failure, from the one way in which it was told."""
+    """Return the job's mean time to failure in hours, from the one rate option that was given."""
     told = [name for name, value in given.items() if value is not None]
     if len(told) > 1:
-        raise UsageError(f"{' and '.join(told)} say the same thing: give one of them")
+        raise UsageError(f"{' and '.join(told)} are mutually exclusive")
     name = told[0] if told else "--failures-per-1000-node-days"
     value: Any = given[name] if told else DEFAULT_PER_1000_NODE_DAYS
     if name == "--failures-per-1000-node-days":
@@ -40,9 +40,9 @@ def job_mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: fl
 
 
 def of_ledger(place: Path) -> float:
-    """Failures by GPU and hour of a job that Keepstep ran, over the time that its ledger covers. `place`: it, or its run directory.
+    """Return the failures per GPU-hour over the period of a ledger. `place` may be its run directory.
 
-    Failures are what the guarantee's report counts: ranks that were moved away on a machine's warning, too.
+    Failures are counted as in the guarantee report, which includes migrations after a health warning.
     """
     from keepstep.core.accounting.job_history import read_history
     from keepstep.ledger.store import LedgerReader
@@ -59,7 +59,7 @@ def of_ledger(place: Path) -> float:
 
 
 def _failed(seen: Recorded) -> bool:
-    """What is still being repaired has failed already, unless it is a move that people asked for."""
+    """Return whether this counts as a failure. An open incident does, unless it is a requested migration."""
     from keepstep.core.accounting.classify import classify
 
     if not seen.closed:
@@ -68,19 +68,20 @@ def _failed(seen: Recorded) -> bool:
 
 
 def of_trace(path: Path) -> float:
-    """Failures by GPU and hour of a trace: it tells of a job as large as its largest rank, up to its last failure."""
+    """Return the failures per GPU-hour of a trace.
+
+    The job's size is taken from the highest rank, and its duration from the last failure.
+    """
     from keepstep.sim.trace import load
 
     failures = load(path)
     ranks = 1 + max((failure.rank for failure in failures if failure.rank is not None), default=-1)
     if not ranks:
-        raise UsageError(
-            f"{path} has no ranks, so it does not say how large the job was: give --mttf instead"
-        )
+        raise UsageError(f"{path} has no ranks, so the size of the job is unknown: use --mttf instead")
     return _rate(len(failures), failures[-1].time_h, ranks, path)
 
 
 def _rate(count: int, span_h: float, ranks: int, path: Path) -> float:
     if not count or span_h <= 0 or ranks < 1:
-        raise UsageError(f"{path} tells of {count} failures in {span_h:.3g} h: too little for a failure rate")
+        raise UsageError(f"{path} has {count} failures in {span_h:.3g} h: too little data for a failure rate")
     return count / span_h / ranks

@@ -1,7 +1,6 @@
-"""The formulas, one function each, with their source. Times in hours, or in any one unit.
+"""The formulas of the cost model, with their sources. Times can be in any one unit.
 
-Failures are taken to come at random and independently (a Poisson process): whatever does not fit that, the
-simulation has to say (`simulation.py`).
+Failures are assumed to be a Poisson process. `simulation.py` covers deviations from that assumption.
 """
 
 from __future__ import annotations
@@ -10,13 +9,16 @@ import math
 
 
 def young_interval(write: float, mttf: float) -> float:
-    """The interval that wastes least, to first order: sqrt(2 write mttf). Source: Young, CACM 17 (1974)."""
+    """Return the first-order optimal checkpoint interval, sqrt(2 write mttf). Source: Young, CACM 17 (1974)."""
     return math.sqrt(2 * write * mttf)
 
 
 def daly_interval(write: float, mttf: float) -> float:
-    """The same to higher order. Source: J. T. Daly, "A higher order estimate of the optimum checkpoint interval for restart
-    dumps", FGCS 22 (2006), equation 37."""
+    """Return the higher-order optimal checkpoint interval.
+
+    Source: J. T. Daly, "A higher order estimate of the optimum checkpoint interval for restart dumps", FGCS
+    22 (2006), equation 37.
+    """
     if write >= 2 * mttf:
         return mttf
     part = write / (2 * mttf)
@@ -24,24 +26,26 @@ def daly_interval(write: float, mttf: float) -> float:
 
 
 def wall_per_segment(segment: float, restart: float, lost_mttf: float, mttf: float) -> float:
-    """Expected time until `segment` has gone by without a failure that loses it.
+    """Return the expected wall time to complete `segment` without a failure that loses it.
 
-    `lost_mttf`: between failures that lose the segment and cost a restart; `mttf`: between failures of any kind, each of
-    which begins a restart anew. With both equal this is Daly's complete model, mttf e^(restart/mttf) (e^(segment/mttf) - 1)
-    (Daly 2006, section 3).
+    `lost_mttf` is the mean time between failures that lose the segment and cause a restart. `mttf` is the
+    mean time between all failures, any of which interrupts a restart. If they are equal, this is Daly's
+    complete model, mttf e^(restart/mttf) (e^(segment/mttf) - 1) (Daly 2006, section 3).
     """
     if math.isinf(lost_mttf):
         return segment
     if segment / lost_mttf > 500 or restart / mttf > 500:
-        return math.inf  # never, for all that matters
+        return math.inf  # effectively never
     return (lost_mttf + mttf * math.expm1(restart / mttf)) * math.expm1(segment / lost_mttf)
 
 
 def erlang_b(servers: int, load: float) -> float:
-    """The share of failures that find no spare: `servers` spares, `load` = failures in one replacement lead time.
+    """Return the share of failures that find no spare, given `servers` spares and `load` failures per lead
+    time.
 
-    A spare that was used comes back after the lead time, whatever its distribution; a failure that finds none waits for
-    no spare but goes another way. Source: A. K. Erlang (1917), the loss formula, by its usual recursion.
+    A used spare returns after the replacement lead time, whose distribution does not matter. A failure that
+    finds no spare does not wait for one. Source: A. K. Erlang (1917), the loss formula, by its usual
+    recursion.
     """
     blocked = 1.0
     for number in range(1, servers + 1):
@@ -50,6 +54,9 @@ def erlang_b(servers: int, load: float) -> float:
 
 
 def unavailable(rate: float, back: float) -> float:
-    """The share of time that something is away which fails at `rate` and is back after `back`: the alternating renewal
-    process. Source: R. E. Barlow and F. Proschan, "Mathematical Theory of Reliability" (1965), chapter 3."""
+    """Return the unavailability of a unit that fails at `rate` and returns after `back`.
+
+    This is an alternating renewal process. Source: R. E. Barlow and F. Proschan, "Mathematical Theory of
+    Reliability" (1965), chapter 3.
+    """
     return rate * back / (1 + rate * back)

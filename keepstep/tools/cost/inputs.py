@@ -1,6 +1,6 @@
-"""What a user says of a cluster and a job, checked once. Times are in hours, money in the price's currency.
+"""Validated inputs of the cost model. Times are in hours, and money is in the currency of the price.
 
-Defaults that were measured or published name their source in docs/cost.md; the rest are assumptions, and settable.
+docs/cost.md gives the sources of measured and published defaults. The others are adjustable assumptions.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ YEAR_H = 365 * DAY_H
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureRate:
-    """How often a job of a given size is interrupted: a part that grows with its nodes, and one that does not.
+    """A job's failure rate: one part that grows with its size, and one that does not.
 
-    `per_node_day`: interruptions a day and node. `per_job_day`: interruptions a day that any job has, whatever its
-    size (a scheduler, a file system, the script's own). Raises ValueError when nothing would ever fail.
+    Raises ValueError if a rate is negative or both are zero.
+
+    Attributes:
+        per_node_day: Interruptions per node and day.
+        per_job_day: Interruptions per day at any size, such as from the scheduler, storage or the script.
     """
 
     per_node_day: float
@@ -30,25 +33,33 @@ class FailureRate:
             if not 0 <= getattr(self, name) < math.inf:
                 raise ValueError(f"{name} must be 0 or more, not {getattr(self, name)}")
         if self.per_node_day + self.per_job_day <= 0:
-            raise ValueError("a failure rate of 0 leaves nothing to calculate")
+            raise ValueError("the failure rate must be above 0")
 
     def mttf_h(self, nodes: float) -> float:
-        """Mean time to failure, in hours, of a job on that many nodes."""
+        """Return the mean time to failure, in hours, of a job on this many nodes."""
         return DAY_H / (self.per_node_day * nodes + self.per_job_day)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inputs:
-    """One cluster and one job. Raises ValueError, naming the field, when a value makes no sense.
+    """A cluster and a job. Raises ValueError, which names the field, for an invalid value.
 
-    `interval_h`: training between two checkpoints. `write_h`: how long training stands for one. `detect_h`, `restart_h`:
-    from a failure to its discovery, and from there to the first new step (machine replaced, checkpoint loaded).
-    `lead_time_h`: until a machine that failed, or its successor, is a spare again.
-
-    Live migration: `spares` units of `spare_gpus` GPUs (a node, or 1 for single ranks); `resolved`: share of the failures
-    that it resolves while a spare is there; `recovery_h`: how long training then stands; `overhead`: added to each step.
-    In-memory checkpoints: `memory_interval_h`, `memory_write_h`. Replica dropping: `group_gpus` GPUs go when one fails;
-    `drop_h`: how long the others stand; `drop_overhead`: added to each step.
+    Attributes:
+        interval_h: Training time between checkpoints.
+        write_h: How long training pauses to write a checkpoint.
+        detect_h: Time from a failure to its detection.
+        restart_h: Time from detection to the first new step, including replacement and loading.
+        lead_time_h: Time until a failed machine, or its replacement, is a spare again.
+        spares: Number of spares for live migration.
+        spare_gpus: GPUs per spare: those of a node, or 1 for single ranks.
+        resolved: Share of failures that live migration resolves if a spare is available.
+        recovery_h: How long training pauses for a live migration.
+        overhead: Step time overhead of live migration.
+        memory_interval_h: Training time between in-memory checkpoints.
+        memory_write_h: How long training pauses to write an in-memory checkpoint.
+        group_gpus: GPUs per replica group, all of which are dropped when one fails.
+        drop_h: How long the other groups pause when one is dropped.
+        drop_overhead: Step time overhead of replica dropping.
     """
 
     gpus: int
@@ -95,10 +106,10 @@ class Inputs:
 
     @property
     def down_h(self) -> float:
-        """From a failure to the first new step, the way it is done without live migration."""
+        """The time from a failure to the first new step, without live migration."""
         return self.detect_h + self.restart_h
 
     @property
     def groups(self) -> int:
-        """Replica groups of the job; with one there is nothing to drop."""
+        """The number of replica groups. Replica dropping needs at least two."""
         return max(1, round(self.gpus / self.group_gpus))

@@ -1,4 +1,4 @@
-"""The analysis as one HTML page that needs nothing else: no script, no font, no picture from elsewhere."""
+"""Render the analysis as a self-contained HTML page, without scripts or external resources."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ img { width: 100% } p { margin: .3rem 0 }
 
 
 def page(analysis: Analysis, picture: bytes) -> str:
-    """The page's text; `picture` is the chart's PNG."""
+    """Return the page's HTML. `picture` is the chart as PNG data."""
     parts = [
         "<!doctype html>",
         '<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">',

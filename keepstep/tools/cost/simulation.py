@@ -1,6 +1,7 @@
-"""The second engine: the same strategies, failure by failure, with what formulas leave out.
+"""Monte Carlo simulation of the strategies, including effects that the formulas omit.
 
-Seeded: the same seed gives the same run. It shares no formula with the first engine, so that each is a test of the other.
+Runs are reproducible by seed. The simulation shares no formula with the closed form, so each checks the
+other.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from keepstep.tools.cost.strategies import Strategy
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class World:
-    """How failures deviate from the formulas' assumptions; the default is none of it.
+    """Deviations from the assumptions of the formulas. By default there are none.
 
-    `together`: share of failures that take `together_units` machines of one replica group at once (a rack, a switch): as many
-    spares are needed, while a restart is taken to find any number of replacements. `lead_spread`: the replacement lead time's
-    sigma, log-normal with the same mean; 0 is always the same. `offenders`: share of repaired machines that are not cured and
-    fail again, `offender_h` hours on average after they have taken a rank, under every strategy.
+    Attributes:
+        together: Share of failures that take down `together_units` machines of one replica group, such as
+            a rack. Migration needs that many spares, while a restart is assumed to find any number.
+        lead_spread: Sigma of the log-normal lead time, which keeps its mean. 0 makes it constant.
+        offenders: Share of repaired machines that are still faulty, under every strategy.
+        offender_h: Mean time until such a machine fails again after it takes a rank.
     """
 
     together: float = 0.0
@@ -37,18 +40,22 @@ class World:
             raise ValueError("together_units must be at least 1, lead_spread 0 or more, offender_h above 0")
 
     def struck(self, rng: Random) -> int:
-        """How many machines a new failure takes; one that fails again is alone."""
+        """Draw the number of machines in a new failure. A repeat failure always involves one."""
         return self.together_units if self.together and rng.random() < self.together else 1
 
     def relapses_h(self, machines: int, from_h: float, rng: Random) -> list[float]:
-        """When those of the repaired `machines` fail again that are not cured; they take over at `from_h`."""
+        """Draw the times at which still-faulty repaired machines fail again, if in use from `from_h`."""
         uncured = sum(rng.random() < self.offenders for _ in range(machines)) if self.offenders else 0
         return [from_h + rng.expovariate(1 / self.offender_h) for _ in range(uncured)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Simulated:
-    """`goodput` as in `closed.goodput`; `in_place`: failures resolved in place; `no_spare`: those that found none."""
+    """The result of a simulation.
+
+    `goodput` is defined as in `closed_form.goodput`. `in_place` counts the failures resolved in place, and
+    `no_spare` those that found no spare.
+    """
 
     goodput: float
     failures: int
@@ -60,7 +67,7 @@ class Simulated:
 def simulate(
     strategy: Strategy, inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: World | None = None
 ) -> Simulated:
-    """Play a job through that many failures."""
+    """Simulate a job for the given number of failures."""
     if failures < 1:
         raise ValueError(f"failures must be at least 1, not {failures}")
     rng = Random(seed)
@@ -70,14 +77,14 @@ def simulate(
 
 
 class _Run:
-    """One job: how far it is since its last checkpoint, how long it still stands, and its spares."""
+    """A simulated job: its progress since the last checkpoint, its remaining downtime and its spares."""
 
     def __init__(self, strategy: Strategy, inputs: Inputs, world: World, rng: Random) -> None:
         self.strategy, self.inputs, self.world, self.rng = strategy, inputs, world, rng
         self.now_h = self.trained_h = self.position_h = self.down_h = 0.0
         self.restarting = False
-        self.returns: list[tuple[float, bool]] = []  # when a used spare is there again, and whether uncured
-        self.parked = [False] * strategy.spares  # the spares; True: will fail again
+        self.returns: list[tuple[float, bool]] = []  # (time a used spare returns, whether it is faulty)
+        self.parked = [False] * strategy.spares  # idle spares; True if it will fail again
         self.relapses: list[float] = []
         self.in_place = self.no_spare = 0
         self.segment_h = strategy.interval_h * (1 + strategy.overhead) + strategy.write_h
@@ -114,7 +121,7 @@ class _Run:
             self.trained_h += whole * self.strategy.interval_h
 
     def _fail(self, machines: int) -> None:
-        # A restart that is hit begins anew; there is no state in memory that a spare could take over.
+        # A failure during a restart starts it over, since there is no in-memory state to migrate.
         if not self.restarting and self.rng.random() < self.strategy.resolved:
             if self._take_spares(machines):
                 self.in_place += 1
@@ -144,9 +151,9 @@ class _Run:
 
 
 def _drop_groups(strategy: Strategy, mttf_h: float, failures: int, rng: Random, world: World) -> Simulated:
-    """A failure takes its group away until its machine is replaced; one of a group that is away changes nothing."""
+    """Simulate replica dropping. A failure in a group that is already down has no effect."""
     back_h = [0.0] * strategy.groups
-    relapses: list[tuple[float, int]] = []  # when, and of which group
+    relapses: list[tuple[float, int]] = []  # (time, group)
     now_h = lost_h = 0.0
     next_h = rng.expovariate(1 / mttf_h)
     struck = 0
@@ -161,7 +168,7 @@ def _drop_groups(strategy: Strategy, mttf_h: float, failures: int, rng: Random, 
             for when_h in world.relapses_h(machines, back_h[group], rng):
                 heapq.heappush(relapses, (when_h, group))
             away = sum(until_h > now_h for until_h in back_h)
-            # The others stand for a moment; the group itself is missing for longer.
+            # The failed group is down until its restart, and the others pause briefly.
             lost_h += strategy.restart_h / strategy.groups
             lost_h += strategy.recovery_h * (strategy.groups - away) / strategy.groups
             struck += 1

@@ -1,4 +1,4 @@
-"""The ways to live with failures that are compared, each as the few numbers in which it differs from the others."""
+"""The recovery strategies that the cost model compares."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from keepstep.tools.cost.inputs import Inputs
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strategy:
-    """Training that stands still and goes back at a failure, unless the failure is resolved in place.
+    """A strategy that restarts from a checkpoint, unless a failure is resolved in place. Times are in hours.
 
-    Times in hours. `resolved`: share of failures resolved in place while one of `spares` is there, each of which then stands
-    `recovery_h` and loses nothing. `groups` above 0: replica groups are dropped instead, see `Inputs`.
+    `resolved` is the share of failures resolved in place if a spare is available. Each pauses training for
+    `recovery_h` and loses no work. If `groups` is positive, replica groups are dropped instead (see
+    `Inputs`).
     """
 
     key: str
@@ -35,11 +36,11 @@ class Strategy:
 
 
 def strategies(inputs: Inputs) -> list[Strategy]:
-    """All that are compared, the user's own way first."""
+    """Return all strategies, starting with the user's current checkpointing."""
     young = young_interval(inputs.write_h, inputs.mttf_h)
     daly = daly_interval(inputs.write_h, inputs.mttf_h)
-    rows = [checkpoints(inputs, "checkpoint", "checkpoints, as yours", inputs.interval_h)]
-    if inputs.write_h > 0:  # what costs nothing has no best interval
+    rows = [checkpoints(inputs, "checkpoint", "checkpoints, current", inputs.interval_h)]
+    if inputs.write_h > 0:  # free checkpoints have no optimal interval
         rows.append(checkpoints(inputs, "young", "checkpoints, Young's", young))
         rows.append(checkpoints(inputs, "daly", "checkpoints, Daly's", daly))
     rows.append(
@@ -73,7 +74,7 @@ def checkpoints(inputs: Inputs, key: str, name: str, interval_h: float) -> Strat
 
 
 def migration(inputs: Inputs, spares: int | None = None, spare_gpus: int | None = None) -> Strategy:
-    """Live migration; what it does not resolve falls back to checkpoints, at the interval that is best for those."""
+    """Return live migration, with checkpoints at the optimal interval for the failures it cannot resolve."""
     spares = inputs.spares if spares is None else spares
     unit = inputs.spare_gpus if spare_gpus is None else spare_gpus
     left = 1 - in_place(inputs, spares, inputs.resolved, inputs.down_h)
@@ -96,12 +97,12 @@ def migration(inputs: Inputs, spares: int | None = None, spare_gpus: int | None 
 
 
 def in_place(inputs: Inputs, spares: int, resolved: float, restart_h: float) -> float:
-    """The share of failures in training that is resolved in place: a kind that can be, and a spare that is there.
+    """Return the share of failures during training that are resolvable and find a spare.
 
-    A job that restarts uses up no spares, and it restarts more often while there is none.
+    A restarting job consumes no spares, and a job restarts more often while it has none.
     """
     mttf_h = inputs.mttf_h
-    down = math.expm1(min(50.0, restart_h / mttf_h))  # a restart over mttf_h, those that fail included
+    down = math.expm1(min(50.0, restart_h / mttf_h))  # expected restart time over mttf_h, with retries
     trains, trains_without = 1 / (1 + (1 - resolved) * down), 1 / (1 + down)
     without = erlang_b(spares, resolved * inputs.lead_time_h / mttf_h * trains)
     blocked = without * trains_without / (without * trains_without + (1 - without) * trains)

@@ -1,4 +1,4 @@
-"""The analysis as tables and sentences, for the terminal and the page alike."""
+"""The tables and text of the analysis, shared by the terminal and HTML output."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ LLAMA_MFU = "Llama 3 reports 38-43%"
 FORMULAS = (
     ("Young's interval", "√(2δM)", "Young, CACM 1974"),
     ("Daly's interval", "√(2δM) · (1 + ⅓√(δ/2M) + ⅑ δ/2M) − δ", "Daly, FGCS 2006, equation 37"),
-    ("time that training for τ takes", "M e^(R/M) (e^((τ+δ)/M) − 1)", "Daly 2006, section 3"),
+    ("wall time to train for τ", "M e^(R/M) (e^((τ+δ)/M) − 1)", "Daly 2006, section 3"),
     ("failures that find no spare", "Erlang's loss formula", "Erlang 1917"),
-    ("share of a replica group's time that it is away", "λR / (1 + λR)", "Barlow and Proschan 1965"),
+    ("share of time that a replica group is down", "λR / (1 + λR)", "Barlow and Proschan 1965"),
     (
-        "time that training for τ takes with live migration",
+        "wall time to train for τ with live migration",
         "(M/(1−p) + M·(e^(R/M) − 1)) · (e^((1−p)·(τ·(1+o) + δ)·e^(p·r/M)/M) − 1)",
         "ours",
     ),
     ("p, the share of failures that it resolves", "q·(1−B) / (1 − q·B·(1 − e^(−R/M)))", "ours"),
-    ("failures in one lead time that want a spare", "q·L / (M·(e^(R/M) − q·(e^(R/M) − 1)))", "ours"),
+    ("failures per lead time that need a spare", "q·L / (M·(e^(R/M) − q·(e^(R/M) − 1)))", "ours"),
 )
 
 
@@ -33,10 +33,10 @@ class Table:
 
 
 def tables(analysis: Analysis) -> list[Table]:
-    """Strategies, numbers of spares, influences."""
+    """Return the tables of strategies, spare counts and sensitivities."""
     job = analysis.inputs.job_h is not None
     strategies = Table(
-        title="In a year",
+        title="Per year",
         columns=(
             "strategy",
             "saved every",
@@ -62,8 +62,8 @@ def tables(analysis: Analysis) -> list[Table]:
         ),
     )
     spares = Table(
-        title="The number of spares that costs least",
-        columns=("spare", "how many", "cost", "of it idle"),
+        title="Cheapest number of spares",
+        columns=("spare", "count", "cost", "of which idle"),
         rows=tuple(
             (
                 "single GPU" if one.unit_gpus == 1 else f"node of {one.unit_gpus} GPUs",
@@ -75,30 +75,33 @@ def tables(analysis: Analysis) -> list[Table]:
         ),
     )
     influences = Table(
-        title="What matters most: a year's cost when one input is halved and doubled",
-        columns=("input", "yours, half", "double", "migrating, half", "double"),
+        title="Sensitivity: annual cost when one input is halved or doubled",
+        columns=("input", "current, half", "double", "migrating, half", "double"),
         rows=tuple((one.name, *map(money, (*one.today, *one.migrating))) for one in analysis.influences),
     )
     return [strategies, spares, influences]
 
 
 def given(analysis: Analysis) -> list[str]:
-    """What was put in, defaults included: nobody can judge the figures without it."""
+    """Describe all inputs, including defaults, so that the reader can judge the figures."""
     one = analysis.inputs
     return [
-        f"{one.gpus:,} GPUs in nodes of {one.node_gpus}, at ${one.gpu_hour:g} an hour. A failure every {hours(one.mttf_h)}; its machine is back, "
-        f"or replaced, after {hours(one.lead_time_h)}.",
-        f"Checkpoints: every {hours(one.interval_h)}, written in {hours(one.write_h)}. A failure is found after {hours(one.detect_h)}; the first new "
-        f"step comes {hours(one.restart_h)} later. In memory: every {hours(one.memory_interval_h)}, in {hours(one.memory_write_h)}.",
-        f"Replica dropping: groups of {one.group_gpus} GPUs; the others stand for {hours(one.drop_h)}; each step takes {one.drop_overhead:.1%} longer.",
-        f"Live migration: {one.resolved:.0%} of failures resolved while there is a spare, in {hours(one.recovery_h)}; each step takes {one.overhead:.1%} longer.",
+        f"{one.gpus:,} GPUs in nodes of {one.node_gpus}, at ${one.gpu_hour:g} an hour. A failure every "
+        f"{hours(one.mttf_h)}; its machine is repaired or replaced after {hours(one.lead_time_h)}.",
+        f"Checkpoints: every {hours(one.interval_h)}, written in {hours(one.write_h)}. A failure is "
+        f"detected after {hours(one.detect_h)}; the first new step comes {hours(one.restart_h)} later. "
+        f"In memory: every {hours(one.memory_interval_h)}, written in {hours(one.memory_write_h)}.",
+        f"Replica dropping: groups of {one.group_gpus} GPUs; the others pause for {hours(one.drop_h)}; "
+        f"each step takes {one.drop_overhead:.1%} longer.",
+        f"Live migration: {one.resolved:.0%} of failures are resolved in {hours(one.recovery_h)} if a "
+        f"spare is available; each step takes {one.overhead:.1%} longer.",
     ]
 
 
 def words(analysis: Analysis) -> list[tuple[str, list[str]]]:
-    """What speaks against live migration; what vendors' 30-50% would mean here; where the figures come from."""
+    """Return the text sections: caveats, the vendors' 30-50% figure in context, and the method."""
     return [
-        ("What speaks against live migration", against(analysis)),
+        ("Arguments against live migration", against(analysis)),
         ("A cluster at 30-50% of its theoretical performance", _quoted(analysis)),
         ("How this was calculated", _sources(analysis)),
     ]
@@ -108,10 +111,11 @@ def _quoted(analysis: Analysis) -> list[str]:
     inputs, today = analysis.inputs, analysis.rows[0]
     needed = " or ".join(f"every {hours(mttf)} ({share:.0%})" for share, mttf in analysis.quoted.items())
     return [
-        f"Yours would run at {inputs.mfu * today.goodput:.0%}: kernels at {inputs.mfu:.0%} of the peak ({LLAMA_MFU}) in "
-        f"{today.goodput:.1%} of the time. Most of the gap is the kernels', and no recovery closes it.",
-        f"With your checkpoints failures alone would bring that about if one came {needed}; yours come every "
-        f"{hours(inputs.mttf_h)}.",
+        f"Yours would run at {inputs.mfu * today.goodput:.0%}: kernels at {inputs.mfu:.0%} of peak "
+        f"({LLAMA_MFU}) for {today.goodput:.1%} of the time. Most of the gap is kernel efficiency, "
+        "which recovery cannot improve.",
+        "With your checkpoints, failures alone would explain such a figure only if one occurred "
+        f"{needed}; yours occur every {hours(inputs.mttf_h)}.",
     ]
 
 
@@ -119,28 +123,31 @@ def _sources(analysis: Analysis) -> list[str]:
     worst = max(abs(row.simulated / row.goodput - 1) if row.goodput else 0.0 for row in analysis.rows)
     return [
         *(f"{what[0].upper()}{what[1:]}: {formula} ({source})." for what, formula, source in FORMULAS),
-        "M: mean time to failure. τ: training between two checkpoints. δ: the time to write one. R: from a failure to the first new step. "
-        "λ: failures of one group. q: share of failures that live migration resolves while there is a spare. r: how long each of them takes. "
-        "o: what it adds to a step. L: until a failed machine is a spare again. B: the share that finds no spare, by Erlang's formula. "
-        "More in docs/cost.md.",
-        f"Goodput is the share of the time that brings new steps. The column beside it is the same job simulated failure by failure; they differ by {worst:.1%} at most.",
-        "Rows without spares take it that a replacement is found within the restart time: whoever keeps that machine ready "
-        "pays for it elsewhere.",
+        "M: mean time to failure. τ: training time between checkpoints. δ: time to write one. R: time "
+        "from a failure to the first new step. λ: failure rate of one group. q: share of failures "
+        "that live migration resolves if a spare is available. r: duration of a migration. o: its "
+        "step time overhead. L: time until a failed machine is a spare again. B: share of failures "
+        "that find no spare, by Erlang's formula. See docs/cost.md.",
+        "Goodput is the share of time spent on new steps. The next column is a simulation of the same "
+        f"job; they differ by {worst:.1%} at most.",
+        "Strategies without spares assume that a replacement machine is found within the restart "
+        "time. The cost of keeping that machine ready is not included.",
         *_unlike_the_formulas(analysis.world),
     ]
 
 
 def _unlike_the_formulas(world: World) -> list[str]:
-    """What the simulated column knows beyond the formulas, and for which rows it makes no difference."""
+    """Explain which figures and strategies the simulation-only options affect."""
     said = []
     if world != World():
         said.append(
-            "--together, --offenders and --lead-spread change the simulated column alone: every other figure, the cost included, "
-            "is that of failures which come one by one, and of machines that are cured."
+            "--together, --offenders and --lead-spread affect only the simulated column. All other "
+            "figures, including the cost, assume single failures and fully repaired machines."
         )
     if world.together:
         said.append(
-            "That failures come together only harms live migration here: it uses up spares, while a restart is taken to find any "
-            "number of replacements in time, and a rack to belong to one replica group."
+            "Correlated failures penalize only live migration here, because they use up spares. A "
+            "restart is assumed to find any number of replacements in time, and a rack to belong to "
+            "one replica group."
         )
     return said

@@ -1,4 +1,4 @@
-"""How an analysis of costs looks in a terminal, and how files are written."""
+"""Print a cost analysis, and write its output files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HEADING_WIDTH = 8
 
 
 def show(analysis: Analysis) -> None:
-    """Tables first, then what has to be said beside them."""
+    """Print the inputs, the tables and the text sections."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -23,7 +23,7 @@ def show(analysis: Analysis) -> None:
     for table in tables(analysis):
         drawn = Table(box=None, padding=(0, 1, 0, 0))
         for place, column in enumerate(table.columns):
-            # Headings may break, cells never: it fits 80 columns.
+            # Wrap headings but not cells, so that the table fits in 80 columns.
             heading = "\n".join(wrap(column, HEADING_WIDTH, break_long_words=False))
             drawn.add_column(heading, justify="right" if place else "left", no_wrap=True)
         for row in table.rows:
@@ -39,7 +39,7 @@ def show(analysis: Analysis) -> None:
 
 
 def write_file(name: str, data: bytes) -> None:
-    """Raises UsageError when the file cannot be written."""
+    """Write a file, creating its directory. Raises UsageError on failure."""
     from keepstep.errors import UsageError
 
     try:

@@ -1,4 +1,4 @@
-"""Draws a run beside its undisturbed twin: both loss curves, the time of each step, the incident marked."""
+"""Chart the loss and step time of a fault-injected run and its baseline, and mark the incident."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SETTLED_STEP = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncidentMark:
-    """Where the incident stands in the chart. `lasted_s`: from the signal to the next new step."""
+    """The incident's position in the chart. `lasted_s` runs from the signal to the next new step."""
 
     step: int
     rank: int
@@ -23,7 +23,7 @@ class IncidentMark:
 
 
 def mean_losses(reports: Reports) -> dict[int, float]:
-    """Loss by step, averaged over the ranks that reported it."""
+    """Return the loss by step, averaged over the ranks that reported it."""
     values: dict[int, list[float]] = {}
     for rank in reports.ranks():
         for step, line in reports.counted(rank).items():
@@ -33,7 +33,7 @@ def mean_losses(reports: Reports) -> dict[int, float]:
 
 
 def step_times_s(reports: Reports, rank: int) -> dict[int, float]:
-    """Seconds from the report of one step to that of the next, on one rank."""
+    """Return the seconds between consecutive step reports of one rank, by step."""
     times = {step: line.time_s for step, line in sorted(reports.counted(rank).items())}
     return {step: times[step] - times[step - 1] for step in times if step - 1 in times}
 
@@ -55,10 +55,10 @@ def draw_twin_runs(
         figure.suptitle(title, x=0.015, ha="left", fontsize=13, fontweight="bold", color=INK)
 
         calm, hurt = mean_losses(undisturbed), mean_losses(struck)
-        loss_axes.plot(*_xy(calm), color=CALM, linewidth=6, solid_capstyle="round", label="undisturbed run")
+        loss_axes.plot(*_xy(calm), color=CALM, linewidth=6, solid_capstyle="round", label="baseline run")
         loss_axes.plot(*_xy(hurt), color=STRUCK, linewidth=1.6, label="run with the kill")
         loss_axes.set_ylabel("loss, mean over ranks")
-        verdict = "every loss of every rank equal, bit for bit" if identical else "the runs DIFFER"
+        verdict = "all losses match bit for bit" if identical else "the runs DIFFER"
         loss_axes.legend(frameon=False, loc="upper right", title=verdict, alignment="right")
 
         calm_times = step_times_s(undisturbed, mark.rank)
@@ -69,7 +69,7 @@ def draw_twin_runs(
         time_axes.set_xlabel("step")
         time_axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
         usual = median(calm_times.values()) if calm_times else 0.0
-        # The first steps build buckets and caches: as long as they are, they would flatten the rest.
+        # Ignore the slow first steps, which build buckets and caches and would flatten the rest.
         settled = [seconds for step, seconds in hurt_times.items() if step >= SETTLED_STEP]
         time_axes.set_ylim(0, 1.15 * max([3 * usual, *settled]))
 

@@ -1,7 +1,7 @@
 """The two training runs of `keepstep demo`, and their comparison.
 
-Two whole jobs, started as a user starts them: one that loses a rank to SIGKILL at a random moment, and its
-undisturbed twin. Then every loss of every rank and the final state are compared, bit for bit.
+Both are real `keepstep run` jobs. One loses a rank to SIGKILL at a random moment, and the other is the
+baseline. Every loss of every rank and the final state are then compared bit for bit.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob, stoppable
 RANKS = 4
 SPARES = 1
 LIMIT_S = 1800.0
-STANDSTILL_S = 150.0  # a slow machine takes its time; one that says nothing for so long has got stuck
+STANDSTILL_S = 150.0  # allows for slow machines; a job without output for this long is stuck
 LEAST_STEPS = 20
-PRELOAD = "torch,torch.distributed.fsdp"  # else each of nine workers would import them
-SAID = "keepstep: "  # how the launcher marks its own lines
-PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # the view shows that itself
+PRELOAD = "torch,torch.distributed.fsdp"  # otherwise each of the nine workers imports them
+SAID = "keepstep: "  # prefix of the launcher's own lines
+PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # skipped; see status.progress_line
 ASK_EVERY_S = 0.5
 
 PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
@@ -39,7 +39,7 @@ PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What is going to happen, all of it from the seed."""
+    """The fault to inject, derived from the seed."""
 
     seed: int
     steps: int
@@ -49,7 +49,7 @@ class Plan:
 
     @staticmethod
     def draw(seed: int, steps: int) -> Plan:
-        """A rank, a step in the run's middle third, and how far into that step."""
+        """Choose a rank, a step in the middle third of the run, and a point within that step."""
         choice = random.Random(seed)
         return Plan(
             seed=seed,
@@ -62,7 +62,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What the two runs came to."""
+    """The result of the two runs."""
 
     comparison: Comparison
     committed_steps_lost: int
@@ -127,7 +127,7 @@ def find_example(name: str) -> Path:
 
 
 def new_folder(out: Path) -> Path:
-    """A folder of its own for each demo, so that no earlier result is overwritten."""
+    """Create a new folder for this demo, so that no earlier result is overwritten."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
     for suffix in ("", *(f"-{n}" for n in range(1, 100))):
         folder = out / (stamp + suffix)
@@ -138,7 +138,7 @@ def new_folder(out: Path) -> Path:
         except OSError as error:
             raise UsageError(f"cannot write {out}: {error.strerror}") from None
         return folder
-    raise UsageError(f"{out} is full of demos of this very second")
+    raise UsageError(f"{out} has too many demos with this timestamp: try again")
 
 
 # ---- the two runs -----------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ def launch(script: Path, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJ
 def run_struck(
     console: Console, script: Path, plan: Plan, run_dir: Path
 ) -> tuple[Reports, Harm, dict[str, Any]]:
-    """The run that loses a rank: its reports, what was done to it, and the incident in the ledger."""
+    """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {PRELOAD}"
     title = f"keepstep run {flags} examples/gpt.py --parallel hsdp"
     with (
@@ -189,10 +189,10 @@ def run_struck(
 
 
 def run_undisturbed(console: Console, script: Path, plan: Plan, run_dir: Path) -> Reports:
-    """The same job, left alone."""
+    """Run the same job without faults."""
     with (
         launch(script, plan, run_dir, spares=0) as job,
-        DemoView(console, "the same, undisturbed", ranks=RANKS, steps=plan.steps) as view,
+        DemoView(console, "baseline run, without faults", ranks=RANKS, steps=plan.steps) as view,
     ):
         finish(job, Watch(job, view))
         return job.reader.reports
@@ -201,11 +201,11 @@ def run_undisturbed(console: Console, script: Path, plan: Plan, run_dir: Path) -
 def finish(job: LaunchedJob, watch: Watch) -> None:
     code = job.wait_for_exit(timeout_s=LIMIT_S, each_poll=watch.poll)
     if code != 0:
-        raise JobFailed(f"the job ended with {code}:\n{job.last_output()}")
+        raise JobFailed(f"the job exited with code {code}:\n{job.last_output()}")
 
 
 class Watch:
-    """Passes on to the view what a job says and reports."""
+    """Forwards a job's output and step reports to the view."""
 
     def __init__(self, job: LaunchedJob, view: DemoView) -> None:
         self._job = job
@@ -215,14 +215,14 @@ class Watch:
         self._moved_s = time.monotonic()
 
     def poll(self) -> bool:
-        """Always True, so that it can stand in a condition. Raises JobFailed when the job stands still."""
+        """Update the view. Always returns True, for use in conditions. Raises JobFailed if the job stalls."""
         said, reported = self._job.console_lines(), self._job.reader.poll()
         if said or reported:
             self._moved_s = time.monotonic()
         elif time.monotonic() - self._moved_s > STANDSTILL_S:
             last = self._job.last_output()
             raise JobFailed(
-                f"no step and no word from the job for {STANDSTILL_S:.0f} s; its last lines:\n{last}"
+                f"no step or output from the job for {STANDSTILL_S:.0f} s; its last lines:\n{last}"
             )
         for text in said:
             if text.startswith(SAID) and not PROGRESS.match(text):
@@ -235,7 +235,9 @@ class Watch:
         return True
 
     def due(self, plan: Plan) -> bool:
-        """Whether the step is reached and the spare is hot (or it is getting late: then a warm one it is)."""
+        """Return whether the planned step is reached and the spare is hot. Late in the run, any spare will
+        do.
+        """
         newest = self._job.newest(plan.rank)
         if newest is None or newest.step < plan.step - 1:
             return False
@@ -245,15 +247,15 @@ class Watch:
 def only_incident(job: LaunchedJob) -> dict[str, Any]:
     found = job.incidents()
     if len(found) != 1:
-        raise JobFailed(f"one rank was killed, and the ledger has {len(found)} incidents: {found}")
+        raise JobFailed(f"one rank was killed, but the ledger has {len(found)} incidents: {found}")
     return found[0]
 
 
-# ---- what they came to --------------------------------------------------------------------------------
+# ---- comparison -------------------------------------------------------------------------------------
 
 
 def judge(undisturbed: Reports, struck: Reports, harm: Harm, incident: dict[str, Any]) -> Outcome:
-    """Hold the runs against each other. Steps lost and recomputed: the worse of ledger and reports."""
+    """Compare the runs. Lost and recomputed steps are the larger of the ledger's and the reports' counts."""
     twice = recomputation(line for lines in struck.lines.values() for line in lines)
     phases = incident["phases_s"]
     return Outcome(

@@ -1,7 +1,4 @@
-"""What the demo shows while a job runs: a live table on a terminal, plain lines elsewhere.
-
-It is told what happened and draws it; it decides nothing.
-"""
+"""The demo's progress display: a live table on a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ SPARE_STYLES = {"hot": "magenta", "warm": "yellow"}
 
 @dataclass(slots=True)
 class RankRow:
-    """One rank as the table shows it."""
+    """One rank's row in the table."""
 
     rank: int
     worker: int | None = None
@@ -43,7 +40,7 @@ class RankRow:
 
 
 class DemoView:
-    """Shows one job. `ranks` rows, `steps` to go; use it as a context manager."""
+    """Displays one job of `ranks` ranks and `steps` steps. Use it as a context manager."""
 
     def __init__(self, console: Console, title: str, *, ranks: int, steps: int) -> None:
         self._console = console
@@ -72,10 +69,10 @@ class DemoView:
         if self._console.is_terminal:
             self._live.stop()
 
-    # ---- what happened --------------------------------------------------------------------------
+    # ---- events ---------------------------------------------------------------------------------
 
     def reported(self, lines: list[Line]) -> None:
-        """Ranks reported steps."""
+        """Update the rows from new step reports."""
         for line in lines:
             row = self._rows[line.rank]
             if row.worker not in (None, line.worker):
@@ -89,7 +86,7 @@ class DemoView:
             self._print_progress()
 
     def spares(self, states: dict[int, str]) -> None:
-        """The workers without a rank, and how ready they are. Plain output tells changes only."""
+        """Update the spares' states. Plain output shows only changes."""
         if states == self._spares:
             return
         if not self._console.is_terminal:
@@ -99,7 +96,7 @@ class DemoView:
         self._spares = states
 
     def note(self, text: str, style: str = "") -> None:
-        """Something worth a line of its own."""
+        """Show a timestamped message."""
         stamp = f"{time.monotonic() - self._started_s:7.2f} s"
         if self._struck_at_s is not None:
             stamp = f"{1000 * (time.time() - self._struck_at_s):+7.0f} ms"
@@ -109,14 +106,14 @@ class DemoView:
             self._console.print(Text.assemble((f"{stamp}  ", "dim"), (text, style)), soft_wrap=True)
 
     def struck(self, harm: Harm) -> None:
-        """A rank's worker was sent a signal; from now on notes count from there."""
+        """Show that a worker was sent a signal. Later timestamps are relative to it."""
         self._struck_at_s = harm.at_s
         row = self._rows[harm.rank]
         row.state, row.style = harm.signal.name, "bold red"
         self.note(f"{harm.signal.name} sent to rank {harm.rank}: worker {harm.worker}, pid {harm.pid}", "red")
 
     def calm_again(self) -> None:
-        """The incident is over: notes count from the start again."""
+        """Make timestamps relative to the start again, once the incident is over."""
         self._struck_at_s = None
 
     # ---- drawing --------------------------------------------------------------------------------
@@ -159,7 +156,7 @@ class DemoView:
 
 
 def trend(values: list[float]) -> str:
-    """The values as a row of bars, lowest to highest."""
+    """Return a sparkline of the values, scaled to their range."""
     if not values:
         return ""
     low, high = min(values), max(values)

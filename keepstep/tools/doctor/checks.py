@@ -40,9 +40,9 @@ def run_checks(
 
 
 def find_controller(given: dict[str, str | None], run: str | None) -> Controller | None:
-    """The controller to ask, if any. Raises UsageError for a line that means nothing."""
+    """Return the controller to check, if any. Raises UsageError for invalid options."""
     if given["join"] and run:
-        raise UsageError("--join and --run both name a controller: give one")
+        raise UsageError("--join and --run are mutually exclusive")
     if given["join"]:
         from keepstep.config import options
 

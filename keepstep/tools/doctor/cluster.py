@@ -1,4 +1,4 @@
-"""What `keepstep doctor --join` asks of a controller: is it there, how do the clocks stand, how fast are the links."""
+"""The checks of `keepstep doctor --join`: controller reachability, clock offsets and link speeds."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ HIGH_LATENCY_S = 0.005
 TIMEOUT_S = 15.0
 
 
-class _Refused(Exception):  # noqa: N818 - a token that may only read is no error
-    """This token may not ask for that."""
+class _Refused(Exception):  # noqa: N818  # a read-only token is not an error
+    """The token does not permit this request."""
 
 
 class Controller:
-    """One controller, asked over one connection."""
+    """Runs the checks that go through one controller."""
 
     def __init__(self, endpoint: Endpoint, token: str, tls: TlsFiles | None) -> None:
         self._endpoint, self._token, self._tls = endpoint, token, tls
 
     def checks(self) -> Iterator[Check]:
-        """All that it says. A controller that is not there is one failed check."""
+        """Yield all cluster checks. An unreachable controller gives a single failed check."""
         name = f"controller {self._endpoint}"
         try:
             meeting = meet(self._endpoint, self._token, self._tls)
             check_way(meeting, self._endpoint)
         except (NotThere, UsageError) as error:
-            yield Check(name, "failed", str(error), "is it running, and is there a firewall between?")
+            yield Check(name, "failed", str(error), "check that it is running and that no firewall blocks it")
             return
-        yield Check(name, "ok", f"serves job {meeting.job}; this machine is {meeting.local_address} there")
+        yield Check(name, "ok", f"runs job {meeting.job}; this machine connects from {meeting.local_address}")
         try:
             yield self._clock()
             yield from judge_network(self._ask("POST", "/api/network"))
         except _Refused as error:
-            cure = "to have the network measured, show the job's own token: the file beside token.read"
+            cure = "to measure the network, use the job's full token: the `token` file next to token.read"
             yield Check("network", "warning", f"not measured: {error}", cure)
         except (OSError, http.client.HTTPException, ValueError, KeyError) as error:
-            yield Check(name, "failed", f"stopped answering: {error}", "see its log")
+            yield Check(name, "failed", f"stopped responding: {error}", "see its log")
 
     def _ask(self, method: str, path: str) -> Any:
         connection = connection_to(self._endpoint, self._tls, TIMEOUT_S)
@@ -68,7 +68,7 @@ class Controller:
         return value
 
     def _clock(self) -> Check:
-        """From the middle between question and answer; at most half of the round trip wrong."""
+        """Estimate the clock offset at the midpoint of a request. The error is at most half the round trip."""
         connection = connection_to(self._endpoint, self._tls, TIMEOUT_S)
         best_s, ahead_s = float("inf"), 0.0
         try:
@@ -89,7 +89,7 @@ class Controller:
 
 
 def judge_network(found: dict[str, Any]) -> Iterator[Check]:
-    """One line for all clocks and one for all links, and one more for each that stands out."""
+    """Yield one check for all clocks, one for all links, and one for each outlier."""
     yield from _clocks(found["clocks"])
     yield from _links(found["links"], len(found["nodes"]))
 
@@ -99,7 +99,7 @@ def _clocks(clocks: Sequence[dict[str, Any]]) -> Iterator[Check]:
     for one in clocks:
         name = f"clock of {one['node']}"
         if one["ahead_s"] is None:
-            yield Check(name, "warning", f"not known: {one['detail']}", "is its agent alive?")
+            yield Check(name, "warning", f"unknown: {one['detail']}", "check that its agent is running")
         elif abs(one["ahead_s"]) - one["error_s"] > FAR_CLOCK_S:
             found = f"{_ahead(one['ahead_s'], one['error_s'])} the controller's"
             yield _clock_check(name, found, one["ahead_s"], one["error_s"])
@@ -114,7 +114,7 @@ def _clocks(clocks: Sequence[dict[str, Any]]) -> Iterator[Check]:
 
 def _clock_check(name: str, found: str, ahead_s: float, error_s: float) -> Check:
     far = abs(ahead_s) - error_s > FAR_CLOCK_S
-    cure = "synchronise the clocks (chrony): logs and timelines of several nodes are merged by time"
+    cure = "synchronize the clocks (chrony): logs and timelines of several nodes are merged by time"
     return Check(name, "warning" if far else "ok", found, cure)
 
 
@@ -136,8 +136,8 @@ def _links(links: Sequence[dict[str, Any]], nodes: int) -> Iterator[Check]:
     if rates:
         latency_s = max(link["latency_s"] for link in links if link["bytes_per_s"])
         found = (
-            f"{len(rates)} of {len(links)} links, each node to its next: {size(int(min(rates)))}/s to "
-            f"{size(int(max(rates)))}/s, round trips up to {1000 * latency_s:.2f} ms"
+            f"{len(rates)} of {len(links)} links between neighboring nodes: {size(int(min(rates)))}/s "
+            f"to {size(int(max(rates)))}/s, round trips up to {1000 * latency_s:.2f} ms"
         )
         yield Check("network", "ok" if len(rates) == len(links) else "failed", found, "see the links above")
 
@@ -145,16 +145,16 @@ def _links(links: Sequence[dict[str, Any]], nodes: int) -> Iterator[Check]:
 def _link(link: dict[str, Any], middle: float) -> Check:
     name, rate = f"{link['from']} to {link['to']}", link["bytes_per_s"]
     if not rate:
-        cure = "nodes need each other's TCP ports, any of them: open the firewall between the nodes"
+        cure = "nodes must reach each other on any TCP port: open the firewall between the nodes"
         return Check(name, "failed", str(link["detail"]), cure)
     found = f"{size(int(rate))}/s, round trip {1000 * link['latency_s']:.2f} ms"
     outcome: Outcome = "ok"
-    cure = "look at cable, switch port and --advertise: is this the network that was meant?"
+    cure = "check the cable, the switch port, and that --advertise selects the intended network"
     if rate < BAD_LINK_BYTES_PER_S:
         outcome = "failed"
     elif (
         rate < SLOW_LINK_BYTES_PER_S or rate < SLOWER_THAN_MOST * middle or link["latency_s"] > HIGH_LATENCY_S
     ):
         outcome = "warning"
-        found += f"; most have {size(int(middle))}/s"
+        found += f"; the median is {size(int(middle))}/s"
     return Check(name, outcome, found, cure)

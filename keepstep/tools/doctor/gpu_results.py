@@ -32,7 +32,7 @@ class Trial:
 
 
 def recovery(trial: Trial) -> Check:
-    """Whether only the intended rank was replaced, without losing a step."""
+    """Check that only the intended rank was replaced, without losing a step."""
     resolutions = [incident["resolution"] for incident in trial.incidents]
     lost = sum(incident["steps_lost"] for incident in trial.incidents)
     expected = "moved" if trial.name == "migration" else "rebuilt"
@@ -46,7 +46,7 @@ def recovery(trial: Trial) -> Check:
 
 
 def abort(trials: Sequence[Trial]) -> Check:
-    """Survivors were blocked in an all-reduce, so they keep their processes only if the abort released them."""
+    """Check the NCCL abort. Survivors block in an all-reduce, and live on only if the abort releases them."""
     for trial in trials:
         if trial.name != "migration" and (others := trial.replaced - {trial.rank}):
             found = f"ranks {sorted(others)} did not survive the {trial.name} of rank {trial.rank}"
@@ -55,7 +55,7 @@ def abort(trials: Sequence[Trial]) -> Check:
 
 
 def summation_order(reports: Reports, trials: Sequence[Trial]) -> Check:
-    """Every step all-reduces the same inputs, so a change in the result is a change of order."""
+    """Check the summation order. Every step all-reduces the same inputs, so the result must not change."""
     name = "summation order"
     by_rank = [reports.counted(rank) for rank in reports.ranks()]
     if len(by_rank) < RANKS_FOR_ORDER:
@@ -89,7 +89,7 @@ def exactness(baseline: Reports, reports: Reports, steps: int) -> Check:
 
 
 def transfer_rate(trials: Sequence[Trial], *, fell_back: bool) -> Check:
-    """The rate of full state transfers. A migration copies most of its state beforehand and is left out."""
+    """Report the rate of full state transfers. Migrations pre-copy most state and are left out."""
     incidents = [incident for one in trials if one.name != "migration" for incident in one.incidents]
     total = sum(incident["transfer_bytes"] for incident in incidents)
     seconds = sum(incident["phases_s"]["transfer"] for incident in incidents)

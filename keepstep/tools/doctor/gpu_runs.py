@@ -45,7 +45,7 @@ def checks(log_dir: Path, state_mb: int, progress: Callable[[str], None]) -> Gen
 
 
 def _drop_job_settings() -> None:
-    """The test must not join the user's real job or send its faults to their webhook."""
+    """Clear job settings, so that the test neither joins a real job nor posts to its webhook."""
     for name in list(os.environ):
         if name.startswith(("KEEPSTEP_", "PET_")) and name not in INHERITED_SETTINGS:
             del os.environ[name]
@@ -53,7 +53,7 @@ def _drop_job_settings() -> None:
 
 
 class GpuTest:
-    """Uses all `gpus`; with three or more, one of them holds a spare."""
+    """Runs the test on all `gpus`. With three or more, one of them holds a spare."""
 
     def __init__(self, folder: Path, gpus: int, state_mb: int, progress: Callable[[str], None]) -> None:
         self._folder = folder
@@ -148,7 +148,7 @@ def _workers(job: LaunchedJob) -> dict[int, int]:
 
 
 def _committed(job: LaunchedJob) -> int:
-    """The number of steps that all ranks have committed. A rank's newest report may still be retried."""
+    """Return the number of steps that all ranks have committed. A rank's newest step may be retried."""
     job.reader.poll()
     return min(line.step if line else 0 for line in map(job.newest, range(job.ranks)))
 

@@ -1,7 +1,7 @@
-"""What `keepstep doctor` looks at on this machine: each check is one function, one line, and a cure.
+"""The checks that `keepstep doctor` runs on this machine.
 
-Nothing is changed: what is written (a few kilobytes in shared memory and under the run directory) is removed
-at once. PyTorch is looked at by `doctor_torch`, other nodes by `doctor_join`.
+They leave nothing behind: the few kilobytes written to shared memory and the run directory are removed
+immediately. `pytorch.py` checks PyTorch, and `cluster.py` checks other nodes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SOCKETS = Path("/tmp")
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
 LEAST_KERNEL = (5, 4)  # waitid(P_PIDFD)
 LEAST_PYTHON = (3, 11)
-RECORD_SLOTS = 5  # of a worker's page
+RECORD_SLOTS = 5  # state records per worker in shared memory
 LEAST_PAGE_BYTES = 256 << 10
 SLOW_FSYNC_S, BAD_FSYNC_S = 0.05, 1.0
 LITTLE_DISK_BYTES, NO_DISK_BYTES = 2 << 30, 64 << 20
@@ -45,7 +45,7 @@ CAP_SYS_PTRACE = 19
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One line. `cure`: what to do, where it is not ok."""
+    """The result of one check. `cure` is the suggested fix, shown unless the outcome is "ok"."""
 
     name: str
     outcome: Outcome
@@ -55,7 +55,7 @@ class Check:
 
 
 def versions() -> Iterator[Check]:
-    """Python, Keepstep, kernel."""
+    """Check the Python and kernel versions."""
     have = sys.version_info[:2]
     yield Check(
         "python",
@@ -74,8 +74,8 @@ def versions() -> Iterator[Check]:
 
 
 def process_watching() -> Check:
-    """A child's death must be seen by its pidfd, whatever sockets say."""
-    cure = "a kernel or a sandbox (seccomp) without pidfd_open and waitid(P_PIDFD) cannot run workers"
+    """Check that a child's exit can be detected through a pidfd, independently of its sockets."""
+    cure = "use a kernel and seccomp profile that allow pidfd_open and waitid(P_PIDFD), which workers require"
     try:
         with subprocess.Popen([sys.executable, "-S", "-c", ""]) as child:
             descriptor = os.pidfd_open(child.pid)
@@ -87,26 +87,29 @@ def process_watching() -> Check:
             finally:
                 os.close(descriptor)
     except (OSError, AttributeError) as error:
-        return Check("pidfd", "failed", f"a process cannot be watched: {error}", cure)
+        return Check("pidfd", "failed", f"cannot monitor a process: {error}", cure)
     if not seen:
-        return Check("pidfd", "failed", "the end of a process was not seen within 10 s", cure)
-    return Check("pidfd", "ok", "the end of a process is seen at once")
+        return Check("pidfd", "failed", "a process exit was not detected within 10 s", cure)
+    return Check("pidfd", "ok", "process exits are detected immediately")
 
 
 def stacks() -> Check:
-    """Evidence of a hung worker is best with py-spy, which must be allowed to look into it."""
+    """Check that py-spy, which gives the best stacks of hung workers, is installed and may attach."""
     if not Path(sys.executable).with_name("py-spy").exists() and shutil.which("py-spy") is None:
-        cure = "pip install py-spy: without it a stuck native call shows only its Python lines (faulthandler)"
+        cure = "pip install py-spy: without it, a stuck native call shows only Python frames (faulthandler)"
         return Check("py-spy", "warning", "not installed", cure)
     try:
         scope = int(YAMA.read_text())
     except (OSError, ValueError):
         scope = 0
     if scope == 0 or (scope < 3 and _may_trace()):
-        return Check("py-spy", "ok", f"installed, and may look into workers (ptrace_scope {scope})")
+        return Check("py-spy", "ok", f"installed, and can attach to workers (ptrace_scope {scope})")
     cure = f"sysctl kernel.yama.ptrace_scope=0, or give the agent CAP_SYS_PTRACE (it is {scope} now)"
     return Check(
-        "py-spy", "warning", f"installed, but kernel.yama.ptrace_scope {scope} forbids it to look", cure
+        "py-spy",
+        "warning",
+        f"installed, but kernel.yama.ptrace_scope {scope} prevents it from attaching",
+        cure,
     )
 
 
@@ -118,7 +121,7 @@ def _may_trace() -> bool:
 
 
 def shared_memory(slots: int, record_bytes: int, folder: Path = SHARED_MEMORY) -> Check:
-    """Records lie in shared memory: it must be there, writable, and large enough for all workers."""
+    """Check that shared memory is writable and large enough for the state records of all workers."""
     name = "shared memory"
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
@@ -132,10 +135,11 @@ def shared_memory(slots: int, record_bytes: int, folder: Path = SHARED_MEMORY) -
     free, whole = about.f_bavail * about.f_frsize, about.f_blocks * about.f_frsize
     most, least = slots * RECORD_SLOTS * record_bytes, slots * LEAST_PAGE_BYTES
     found = (
-        f"{folder}: {size(free)} free of {size(whole)}, {slots} workers take {size(least)} to {size(most)}"
+        f"{folder}: {size(free)} free of {size(whole)}, {slots} workers need {size(least)} to {size(most)}"
     )
     cure = (
-        "docker run --shm-size=2g, in Kubernetes an emptyDir of medium Memory; loader workers need it as well"
+        "use docker run --shm-size=2g, or in Kubernetes an emptyDir with medium Memory; data loader "
+        "workers need it too"
     )
     if free < least:
         return Check(name, "failed", found, cure)
@@ -143,7 +147,7 @@ def shared_memory(slots: int, record_bytes: int, folder: Path = SHARED_MEMORY) -
 
 
 def file_limit(ranks: int, slots: int) -> Check:
-    """Every rank connects to every other one, in each of its groups."""
+    """Check the open file limit. Every rank connects to every other rank in each of its groups."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     need = max(256 + GROUPS_OF_A_RANK * ranks, 128 + 16 * slots)
     found = f"{soft} open files allowed ({hard} at most), {ranks} ranks may need {need}"
@@ -155,7 +159,7 @@ def file_limit(ranks: int, slots: int) -> Check:
 
 
 def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:
-    """Ports that the controller (or a rendezvous) is to listen on, and any free one."""
+    """Check that the controller or rendezvous ports are free, and that loopback works."""
     for port in wanted:
         for family, host in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):
             with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -168,8 +172,11 @@ def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:
                     if family == socket.AF_INET6 and port_is_strange(error):
                         continue  # no IPv6 here
                     outcome: Outcome = "failed" if asked else "warning"
-                    cure = "choose another port (--rdzv-endpoint, --bind), or end what holds it: ss -ltnp"
-                    yield Check(f"port {port}", outcome, f"cannot be had: {error.strerror}", cure)
+                    cure = (
+                        "choose another port (--rdzv-endpoint, --bind), or stop the process that uses it "
+                        "(ss -ltnp)"
+                    )
+                    yield Check(f"port {port}", outcome, f"unavailable: {error.strerror}", cure)
                     break
         else:
             yield Check(f"port {port}", "ok", "free")
@@ -177,7 +184,7 @@ def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:
 
 
 def port_is_strange(error: OSError) -> bool:
-    """Whether the address itself is unknown here."""
+    """Return whether binding failed because the address is unavailable, rather than in use."""
     return error.strerror is not None and "address" in error.strerror.lower() and "use" not in error.strerror
 
 
@@ -191,28 +198,30 @@ def _loopback() -> Check:
                 if other.recv(1) == b"k":
                     return Check("loopback", "ok", "a connection to 127.0.0.1 works")
     except OSError as error:
-        return Check("loopback", "failed", f"127.0.0.1 cannot be reached: {error}", "bring lo up")
-    return Check("loopback", "failed", "127.0.0.1 answers wrongly", "bring lo up")
+        return Check(
+            "loopback", "failed", f"127.0.0.1 cannot be reached: {error}", "bring up the lo interface"
+        )
+    return Check("loopback", "failed", "127.0.0.1 returned wrong data", "bring up the lo interface")
 
 
 def sockets(folder: Path = SOCKETS) -> Check:
-    """Workers speak to their agent over a Unix socket there."""
+    """Check that Unix sockets, which connect workers to their agent, can be created in `folder`."""
     place = None
     try:
         place = Path(tempfile.mkdtemp(prefix="keepstep-doctor-", dir=folder))
         with socket.socket(socket.AF_UNIX) as sock:
             sock.bind(str(place / "agent.sock"))
     except OSError as error:
-        cure = f"{folder} must be writable by this user, on a file system that has sockets"
+        cure = f"{folder} must be writable by this user, on a file system that supports sockets"
         return Check("unix socket", "failed", f"{folder}: {error.strerror or error}", cure)
     finally:
         if place is not None:
             shutil.rmtree(place, ignore_errors=True)
-    return Check("unix socket", "ok", f"can be made under {folder}")
+    return Check("unix socket", "ok", f"can be created under {folder}")
 
 
 def run_directory(folder: Path) -> Iterator[Check]:
-    """Room, permission, and how long a decision waits for the ledger to be on the disk."""
+    """Check the run directory's permissions, free space and fsync latency, which delays every decision."""
     existing = folder.absolute()
     while not existing.exists() and existing != existing.parent:
         existing = existing.parent
@@ -228,7 +237,9 @@ def run_directory(folder: Path) -> Iterator[Check]:
     outcome: Outcome = "ok"
     if free < LITTLE_DISK_BYTES:
         outcome = "failed" if free < NO_DISK_BYTES else "warning"
-    yield Check("disk", outcome, f"{existing}: {size(free)} free", "make room for logs, reports and evidence")
+    yield Check(
+        "disk", outcome, f"{existing}: {size(free)} free", "free up space for logs, reports and diagnostics"
+    )
     middle_s = statistics.median(took_s)
     outcome = "ok"
     if middle_s > SLOW_FSYNC_S:
@@ -250,7 +261,7 @@ def _fsync_s(descriptor: int) -> float:
 
 
 def gpus(devices: Path = Path("/dev")) -> Iterator[Check]:
-    """What NVML says, where there is a GPU. Needs nvidia-ml-py, which is optional."""
+    """Check the GPUs through NVML, if there are any. Requires the optional nvidia-ml-py package."""
     names = [one for one in os.listdir(devices) if one.removeprefix("nvidia").isdecimal() and one != "nvidia"]
     if not names:
         yield Check("gpu", "ok", "no NVIDIA GPU here: gloo only")
@@ -258,20 +269,22 @@ def gpus(devices: Path = Path("/dev")) -> Iterator[Check]:
     try:
         import pynvml
     except ImportError:
-        cure = "pip install nvidia-ml-py: without it the GPUs' health is not read"
+        cure = "pip install nvidia-ml-py: without it, GPU health is not monitored"
         yield Check("gpu", "warning", f"{len(names)} GPUs, their state is unknown", cure)
         return
     try:
         pynvml.nvmlInit()
     except pynvml.NVMLError as error:
-        yield Check("gpu", "failed", f"{len(names)} GPUs, the driver does not answer: {error}", "nvidia-smi")
+        yield Check(
+            "gpu", "failed", f"{len(names)} GPUs, but the driver is not responding: {error}", "nvidia-smi"
+        )
         return
     with contextlib.closing(_Nvml(pynvml)) as nvml:
         yield from nvml.checks()
 
 
 class _Nvml:
-    """One look at every device."""
+    """Checks every GPU through NVML."""
 
     def __init__(self, pynvml: object) -> None:
         self._nvml: Any = pynvml
@@ -286,7 +299,12 @@ class _Nvml:
             try:
                 yield self._device(index)
             except nvml.NVMLError as error:
-                yield Check(f"gpu {index}", "failed", f"cannot be read: {error}", "take it out, or reset it")
+                yield Check(
+                    f"gpu {index}",
+                    "failed",
+                    f"cannot be read: {error}",
+                    "reset it, or take it out of service",
+                )
 
     def _device(self, index: int) -> Check:
         nvml = self._nvml
@@ -300,10 +318,12 @@ class _Nvml:
             )
         uncorrected = self._uncorrected(handle)
         if uncorrected:
-            cure = "uncorrected memory errors since the driver was loaded: reset it, watch it"
+            cure = "reset and monitor it: it has had uncorrected memory errors since the driver was loaded"
             return Check(name, "warning", f"{found}; {uncorrected} uncorrected ECC errors", cure)
         if memory.used > memory.total // 10:
-            return Check(name, "warning", f"{found}; something else uses it", "nvidia-smi shows what")
+            return Check(
+                name, "warning", f"{found}; another process is using it", "find the process with nvidia-smi"
+            )
         return Check(name, "ok", found)
 
     def _row_remap(self, handle: object) -> bool:
@@ -311,7 +331,7 @@ class _Nvml:
         try:
             _, _, pending, failed = nvml.nvmlDeviceGetRemappedRows(handle)
         except nvml.NVMLError:
-            return False  # an older device has none
+            return False  # older GPUs have no row remapping
         return bool(pending or failed)
 
     def _uncorrected(self, handle: object) -> int:

@@ -1,6 +1,6 @@
-"""PyTorch looked at from outside: a process of its own tries the pieces that protection leans on.
+"""Check the PyTorch internals that Keepstep depends on, in a subprocess.
 
-The command line never loads PyTorch; the answer comes as JSON from `keepstep.trainer.torch_compat`.
+The CLI never imports PyTorch, so `keepstep.trainer.torch_compat` runs the checks and prints JSON.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MODULE = "keepstep.trainer.torch_compat"
 
 
 class TorchLook:
-    """Started at once, asked at the end: importing PyTorch takes seconds."""
+    """Starts the subprocess immediately and collects it last, because importing PyTorch takes seconds."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -33,13 +33,16 @@ class TorchLook:
         )
 
     def checks(self, until_s: float) -> Iterator[Check]:
-        """What it found, by the monotonic time `until_s`."""
+        """Yield the results, waiting at most until the monotonic time `until_s`."""
         began_s = time.monotonic()
         try:
             out, err = self._process.communicate(timeout=max(0.1, until_s - began_s))
         except subprocess.TimeoutExpired:
             self.close()
-            cure = f"the machine is busy, or its disk slow; alone: {sys.executable} -m {MODULE}"
+            cure = (
+                f"the machine is busy, or its disk is slow; run this check separately: {sys.executable} -m "
+                f"{MODULE}"
+            )
             yield Check("torch", "warning", "PyTorch did not answer in time", cure)
             return
         try:
@@ -51,7 +54,7 @@ class TorchLook:
         yield from _judge(answer)
 
     def close(self) -> None:
-        """End it if it still runs."""
+        """Kill the subprocess if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.communicate()
@@ -68,9 +71,9 @@ def _judge(answer: dict[str, Any]) -> Iterator[Check]:
     missing = answer["missing"]
     count = len(answer["pieces"])
     if not missing:
-        yield Check("torch's own pieces", "ok", f"all {count} that protection leans on are there and work")
+        yield Check("torch internals", "ok", f"all {count} that Keepstep depends on are present and work")
     for piece in missing:
         what = f"{piece['name']} {piece['detail']} (for {piece['purpose']})"
         effect = answer["optional_features"].get(piece["purpose"], "jobs train unprotected")
         cure = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
-        yield Check("torch's own pieces", "failed", what, cure)
+        yield Check("torch internals", "failed", what, cure)

@@ -1,4 +1,4 @@
-"""Ledgers for `keepstep guarantee`: found, checked before a figure is made of them, and told apart from copies."""
+"""Find, verify and deduplicate the ledgers for `keepstep guarantee`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _Copy = tuple[Path, list[Entry]]
 
 
 def moment_of(text: str, option: str) -> float:
-    """A day or a moment, UTC unless it says otherwise, as Unix time. Raises UsageError."""
+    """Parse a date or time, in UTC by default, into Unix time. Raises UsageError."""
     try:
         when = datetime.fromisoformat(text)
     except ValueError:
@@ -31,7 +31,7 @@ def moment_of(text: str, option: str) -> float:
 
 
 def share_of(text: str, option: str) -> float:
-    """A percentage, with or without its sign, from 0 to 1. Raises UsageError."""
+    """Parse a percentage, with or without "%", into a share from 0 to 1. Raises UsageError."""
     try:
         value = float(text.strip().removesuffix("%"))
     except ValueError:
@@ -42,12 +42,12 @@ def share_of(text: str, option: str) -> float:
 
 
 def ledger_at(path: Path) -> Path:
-    """The ledger itself, or the one in a run directory."""
+    """Return the ledger file for a path that is either a ledger or a run directory."""
     return path / NAME if path.is_dir() else path
 
 
 def find(places: Iterable[Path]) -> list[Path]:
-    """Ledgers, those of run directories, and all below a folder. Raises UsageError when a place has none."""
+    """Return the ledgers at or below each path. Raises UsageError if a path has none."""
     found: list[Path] = []
     for place in places:
         below = _below(place) if place.is_dir() else [place]
@@ -58,7 +58,10 @@ def find(places: Iterable[Path]) -> list[Path]:
 
 
 def _below(folder: Path) -> list[Path]:
-    """Every ledger at any depth. Raises NotForYou for a folder that may hide one: a figure would lack its failures."""
+    """Return every ledger below `folder`.
+
+    Raises NotForYou if an unreadable folder may hide a ledger, whose failures the report would then miss.
+    """
     closed: list[str] = []
     walked = os.walk(folder, onerror=lambda error: closed.append(error.filename))
     found = sorted(Path(at, NAME) for at, _, files in walked if NAME in files)
@@ -70,16 +73,16 @@ def _below(folder: Path) -> list[Path]:
 
 
 def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]], list[JobHistory]]:
-    """What each ledger is, and its failures. Raises KeepstepError when a chain does not hold.
+    """Return a summary and the failure history of each ledger. Raises KeepstepError for a broken chain.
 
-    Copies of one ledger count once, as the longest of them; the first entry's hash tells them.
+    Copies of a ledger, identified by the hash of the first entry, count once, as the longest copy.
     """
     chains: dict[str, _Copy] = {}
     for path in paths:
         with LedgerReader(path) as reader:
             checked, entries = reader.verify(), reader.entries()
         if checked.flaw is not None:
-            raise KeepstepError(f"{path}: {checked.flaw}. No figure is made of it")
+            raise KeepstepError(f"{path}: {checked.flaw}. No report was produced")
         if not entries:
             continue
         known, found = chains.get(entries[0].hash), (path, entries)
@@ -105,10 +108,10 @@ def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]
 
 
 def _whole(known: _Copy, found: _Copy) -> _Copy:
-    """Of two copies the one that has all. Raises KeepstepError when they part.
+    """Return the more complete of two copies. Raises KeepstepError if they diverge within one term.
 
-    They may where another node took the controller's place: what the earlier one wrote last nobody had confirmed, so
-    nothing followed from it, and the later one does not have it.
+    Copies may diverge at a failover. The old controller's last entries were never acknowledged, so they had
+    no effect, and the new controller does not have them.
     """
     shorter, longer = sorted((known, found), key=lambda copy: len(copy[1]))
     if longer[1][len(shorter[1]) - 1].hash == shorter[1][-1].hash:
@@ -116,21 +119,21 @@ def _whole(known: _Copy, found: _Copy) -> _Copy:
     earlier, later = sorted((known, found), key=lambda copy: _term(copy[1]))
     if _term(earlier[1]) == _term(later[1]):
         raise KeepstepError(
-            f"{known[0]} and {found[0]} begin as one ledger and go on differently: one was written anew"
+            f"{known[0]} and {found[0]} start as the same ledger but diverge: one was rewritten"
         )
     return later
 
 
 def _term(entries: Sequence[Entry]) -> int:
-    """Of the controller that wrote last: each that takes another's place has a higher one."""
+    """Return the term of the last controller that wrote. Each failover increases it."""
     notes = (entry for entry in entries if entry.kind == "note" and '"term":' in entry.body)
     return max((int(entry.value().get("term", 1)) for entry in notes), default=1)
 
 
 def verified(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
-    """One line that says that the chain holds. Raises KeepstepError with the first flaw."""
+    """Verify a ledger and return a summary. Raises KeepstepError for the first flaw."""
     path = ledger_at(place)
-    LedgerReader(path).close()  # what is no ledger is refused in its own words
+    LedgerReader(path).close()  # raises a more specific error if the file is not a ledger
     try:
         entries, head = read(str(path))
     except sqlite3.Error as error:
@@ -138,7 +141,7 @@ def verified(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
     flaw = first_flaw(entries, head, heads)
     if flaw is not None:
         raise KeepstepError(f"{path}: {flaw}")
-    told = f"{path}: {len(entries)} entries, the chain holds, head {head[1]}"
+    told = f"{path}: {len(entries)} entries, hash chain verified, head {head[1]}"
     if public_key is not None:
         from keepstep.ledger.signing import check_signatures
 
@@ -149,9 +152,9 @@ def verified(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
 def add_correction(
     place: Path, number: int, *, because: str, by: str, cause: str | None, not_resolved: bool
 ) -> str:
-    """Append it. Raises UsageError."""
+    """Append a correction to a ledger and return a summary. Raises UsageError."""
     if cause is None and not not_resolved:
-        raise UsageError("a correction says what was wrong: --cause CAUSE, --not-resolved, or both")
+        raise UsageError("a correction requires --cause CAUSE, --not-resolved, or both")
     if cause is not None and cause not in [one.value for one in Cause]:
         raise UsageError(f"--cause must be one of {', '.join(Cause)}, not {cause!r}")
     path = ledger_at(place)

@@ -1,4 +1,4 @@
-"""The guarantee's report for people: the same sections as Markdown and as one HTML page that needs nothing else."""
+"""Render the guarantee report as Markdown or as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ td:first-child { white-space: nowrap }
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Section:
-    """A heading, sentences, and a table."""
+    """A report section, with a heading, paragraphs and a table."""
 
     title: str
     text: Sequence[str] = ()
@@ -31,7 +31,7 @@ class Section:
 
 
 def as_text(report: Mapping[str, Any]) -> str:
-    """Markdown."""
+    """Return the report as Markdown."""
     lines = [f"# {_title(report)}", "", f"**{_verdict(report)}**"]
     for section in _sections(report):
         lines += ["", f"## {section.title}"]
@@ -47,7 +47,7 @@ def _row(cells: Sequence[str]) -> str:
 
 
 def as_page(report: Mapping[str, Any]) -> str:
-    """One HTML page without any script, picture or address."""
+    """Return the report as an HTML page without scripts, images or links."""
     say = html.escape
     parts = [f"<h1>{say(_title(report))}</h1>", f'<p class="verdict">{say(_verdict(report))}</p>']
     for section in _sections(report):
@@ -63,26 +63,26 @@ def as_page(report: Mapping[str, Any]) -> str:
     )
 
 
-# ---- what is said ---------------------------------------------------------------------------------
+# ---- content --------------------------------------------------------------------------------------
 
 
 def percent(value: float | None) -> str:
-    """Rounded down, so that 89.99% never reads as 90%."""
-    return "none to count" if value is None else f"{int(value * 10_000 + 1e-6) / 100:g}%"
+    """Format a percentage, rounding down so that 89.99% never reads as 90%."""
+    return "n/a" if value is None else f"{int(value * 10_000 + 1e-6) / 100:g}%"
 
 
 def _title(report: Mapping[str, Any]) -> str:
-    return f"The guarantee from {report['from'][:10]} to {report['to'][:10]}"
+    return f"Guarantee report from {report['from'][:10]} to {report['to'][:10]}"
 
 
 def _verdict(report: Mapping[str, Any]) -> str:
-    """Of the contract years alone: what lies outside them is in the tables."""
+    """Summarize the contract years. Failures outside them appear only in the tables."""
     years, terms = report["years"], report["terms"]
     if not years:
         return f"No contract year has begun by {report['to'][:10]}: the first one begins on {terms['start']}."
     failures = sum(year["supported_failures"] for year in years)
     if not failures:
-        return "No failure that had to be resolved."
+        return "No supported failures occurred."
     resolved = sum(year["resolved_supported"] for year in years)
     return (
         f"{percent(resolved / failures)}: {resolved} of {counted(failures, 'failure')} cost no progress "
@@ -91,12 +91,12 @@ def _verdict(report: Mapping[str, Any]) -> str:
 
 
 def _met(years: Sequence[Mapping[str, Any]]) -> str:
-    """Whether the target was met. Credit is due for a year that is over."""
+    """Say whether the target was met. Credit is due only for a completed year."""
     missed = [year["over"] for year in years if not year["met"]]
     if any(missed):
         return f"missed in {counted(sum(missed), 'contract year')}: credit is due"
     if missed:
-        return "missed so far in the year under way"
+        return "missed so far in the current year"
     if len(years) > 1:
         return "met in every contract year"
     return "met" if years[0]["over"] else "met so far"
@@ -115,14 +115,16 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
         _failures(report["incidents"]),
         Section(
             title="Ledgers",
-            text=["Check each yourself: python3 verify_ledger.py LEDGER HEAD needs nothing of Keepstep."],
+            text=[
+                "To verify a ledger without installing Keepstep, run python3 verify_ledger.py LEDGER HEAD."
+            ],
             head=("", "job", "from", "to", "entries", "head", "file"),
             rows=[
                 [
                     str(place + 1),
                     one["job"],
                     one["from"],
-                    one["to"] if one["ended"] else f"{one['to']}, no end yet",
+                    one["to"] if one["ended"] else f"{one['to']}, not ended",
                     str(one["entries"]),
                     one["head"],
                     one["path"],
@@ -136,13 +138,14 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
 def _rates(total: Mapping[str, Any]) -> Section:
     names = (
         ("all failures", "failures", "resolved", "rate_of_all"),
-        ("those of supported kinds", "supported_failures", "resolved_supported", "rate_of_supported"),
+        ("supported failures", "supported_failures", "resolved_supported", "rate_of_supported"),
     )
     text = [
-        f"Resolved: no finished step lost or computed again, no rollback; the step that was under way may be begun again. The rules: {RULES}."
+        "Resolved means that no committed step was lost or recomputed and there was no rollback. The "
+        f"step in progress may be retried. The rules are in {RULES}."
     ]
     if total["moved_ahead"]:
-        moved = f"{total['moved_ahead']} of them were moved away on a warning, before anything had failed"
+        moved = f"{total['moved_ahead']} of them were migrations after a warning, before anything had failed"
         text.append(f"{moved}; without these the rate is {percent(total['rate_without_moved_ahead'])}.")
     return Section(
         title="Failures",
@@ -162,7 +165,7 @@ def _years(report: Mapping[str, Any]) -> Section:
         due = f"{percent(year['credit'])} of the next renewal or expansion" if year["credit"] else "none"
         if not year["over"]:
             verdict += " so far"
-            due = f"{due} would be due" if year["credit"] else "the year is under way"
+            due = f"{due} would be due" if year["credit"] else "the year is in progress"
         rows.append(
             [
                 f"from {year['from']}, before {year['before']}",
@@ -174,19 +177,19 @@ def _years(report: Mapping[str, Any]) -> Section:
                 due,
             ]
         )
-    head = ("contract year", "resolved", "rate of supported kinds", "rate of all", "target", "", "credit due")
-    text = ["Each year is judged whole. What failed before the first one is in none of them."]
+    head = ("contract year", "resolved", "rate of supported", "rate of all", "target", "", "credit due")
+    text = ["Each year is evaluated as a whole. Failures before the first year are not counted in any year."]
     return Section(title="Contract years", text=text, head=head, rows=rows)
 
 
 def _price(report: Mapping[str, Any]) -> Section:
     most = " at most" if report["at_most"] else ""
     unheard = sum(one["counted"] and _uncounted(one) for one in report["incidents"])
-    rest = f", and all of {counted(unheard, 'job')} whose ledger just stops" if unheard else ""
+    rest = f", plus all steps of {counted(unheard, 'job')} whose ledger stops abruptly" if unheard else ""
     gpu_time = report["gpu_time"]
     rows = [
         ["steps lost", f"{report['steps_lost']}{most}{rest}"],
-        ["steps begun again", str(report["steps_recomputed"])],
+        ["steps retried", str(report["steps_recomputed"])],
         [
             "time in which no rank trained",
             f"{report['stalled_s']:.1f} s of {span(report['jobs']['hours'] * 3600)}",
@@ -194,15 +197,15 @@ def _price(report: Mapping[str, Any]) -> Section:
         ["GPU-hours wasted", f"{report['wasted_gpu_s'] / 3600:.2f}{most}"],
         ["nodes online", percent(report["node_uptime"])],
         [
-            "GPU time that no failure cost",
+            "GPU time not lost to failures",
             f"{'at least ' if gpu_time['at_least'] else ''}{percent(gpu_time['kept'])}",
         ],
     ]
     text = [
-        "Providers report how much of the time nodes were online. A node can be online while the training that it "
-        "belonged to stands still or is lost, so it stands here only for comparison."
+        "Providers usually report node uptime. A node can be online while its training job is stalled "
+        "or lost, so uptime is shown only for comparison."
     ]
-    return Section(title="What it cost, and node uptime beside it", text=text, head=("", ""), rows=rows)
+    return Section(title="Cost of failures and node uptime", text=text, head=("", ""), rows=rows)
 
 
 def _side_by_side(left: Mapping[str, int], right: Mapping[str, int]) -> list[list[str]]:
@@ -223,21 +226,19 @@ def _failures(incidents: Sequence[Mapping[str, Any]]) -> Section:
         "cost",
         "evidence",
     )
-    return Section(
-        title="Each of them, with its evidence", head=head, rows=[_failure(one) for one in incidents]
-    )
+    return Section(title="Failures and their evidence", head=head, rows=[_failure(one) for one in incidents])
 
 
 def _failure(one: Mapping[str, Any]) -> list[str]:
     if not one["counted"]:
-        counts = "no failure"
+        counts = "not a failure"
     elif not one["supported"]:
         counts = "failure, not supported"
     else:
         counts = "resolved" if one["resolved"] else "not resolved"
     most = "at most " if one["at_most"] else ""
     lost = "all its steps" if _uncounted(one) else f"{most}{counted(one['steps_lost'], 'step')}"
-    cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} begun again"
+    cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} retried"
     evidence = [f"entries {_runs(one['entries'])}", *filter(None, [one["blame"]]), *one["files"]]
     evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
     because = "" if one["because"] == one["reason"] else f": {one['because']}"
@@ -254,7 +255,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
 
 
 def _uncounted(one: Mapping[str, Any]) -> bool:
-    """Steps were lost, and no entry says how many."""
+    """Return whether steps were lost but the ledger does not say how many."""
     return bool(one["at_most"]) and not one["steps_lost"]
 
 

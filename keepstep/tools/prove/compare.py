@@ -1,7 +1,4 @@
-"""Two runs held against each other, bit for bit: the first thing that differs, and what usually makes it so.
-
-It knows what runs reported, and nothing of how they were started.
-"""
+"""Find the first bit-level difference between two runs' reports, and suggest its likely cause."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ What = Literal["value", "tensor", "missing", "exit"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """The first thing in which two runs differ. `step` is 0-based; None is the state after the last step."""
+    """The first difference between two runs. `step` is 0-based, and None means the final state."""
 
     what: What
     name: str
@@ -37,7 +34,7 @@ class Difference:
                 return f"the tensor {self.name} {after} on rank {self.rank}"
             case "missing":
                 lacking = "the second" if self.found is None else "the first"
-                return f"{self.name} {where}: {lacking} of the two runs has none"
+                return f"{self.name} {where}: missing from {lacking} run"
             case "exit":
                 return f"the exit code: {self.expected} and {self.found}"
 
@@ -47,15 +44,16 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A worker that died (or was fenced) while it played `rank`, after `step` committed steps."""
+    """A worker that died or was fenced while it ran `rank`, after `step` committed steps."""
 
     rank: int
     step: int
 
     def excuses(self, rank: int, step: int | None, steps: int) -> bool:
-        """Whether this rank's digests may lack after this step (None: the last).
+        """Return whether this death explains the rank's missing digests after `step` (None: the last step).
 
-        They are written after the commit: who dies between the two leaves none, and the step is not repeated.
+        Digests are written after the commit. A worker that dies in between writes none, and the step is not
+        repeated.
         """
         if rank != self.rank:
             return False
@@ -65,12 +63,12 @@ class Death:
 def first_difference(
     expected: RunRecord, found: RunRecord, deaths: Collection[Death] = ()
 ) -> Difference | None:
-    """The first difference by step, then values before tensors, then rank. None: bit for bit the same.
+    """Return the first difference, or None. The order is by step, values before tensors, then by rank.
 
-    `deaths`: in the found run. Raises ValueError when the expected run left nothing to compare.
+    `deaths` are those of the `found` run. Raises ValueError if the `expected` run has no final digests.
     """
     if not expected.finals:
-        raise ValueError("the undisturbed run left no digest of its state")
+        raise ValueError("the baseline run wrote no digest of its state")
     ranks = sorted({*expected.ranks, *found.ranks})
     for step in sorted({*expected.noted_steps, *found.noted_steps}):
         for rank in ranks:
@@ -134,31 +132,35 @@ def _tensors(
                 expected=one.get(name),
                 found=other.get(name),
             )
-    raise ValueError("digests that differ in sum and agree one by one")
+    raise ValueError("the combined digests differ, but every tensor's digest matches")
 
 
 def same_state(one: RunRecord, other: RunRecord) -> bool:
-    """Whether every rank ends with the same tensors, whatever was reported."""
+    """Return whether every rank ends with the same tensors, regardless of the reported values."""
     return one.finals.keys() == other.finals.keys() and all(
         one.finals[rank].digest == other.finals[rank].digest for rank in one.finals
     )
 
 
 def usual_cause(difference: Difference, *, state_agrees: bool) -> str:
-    """What usually makes two undisturbed runs of one script differ in this way."""
+    """Return the usual reason why two baseline runs of a script differ in this way."""
     if difference.what == "missing":
-        return "how long the runs were, or what they report, depends on time or on what an earlier run left on disk"
+        return (
+            "the number of steps or the reported names depend on time, or on files that an earlier run "
+            "left on disk"
+        )
     if difference.what == "value" and state_agrees:
         return (
-            "the trained state agrees, only what is reported does not: a time or a speed, mostly; "
-            f"leave it out with --ignore {difference.name}"
+            "the trained state matches and only a reported value differs, usually a time or a "
+            f"throughput; exclude it with --ignore {difference.name}"
         )
     if difference.what == "value" and difference.step == 0:
         return (
-            "before the first update already: an unseeded generator (torch.manual_seed, random.seed, numpy) for "
-            "the weights, the order of the data or dropout, or a checkpoint that an earlier run left on disk"
+            "the runs differ before the first update: an unseeded generator (torch.manual_seed, "
+            "random.seed, numpy) for the weights, data order or dropout, or a checkpoint that an "
+            "earlier run left on disk"
         )
     return (
-        "an unseeded generator (dropout, augmentation, the order of the data), nondeterministic kernels "
-        "(see torch.use_deterministic_algorithms), or something that depends on time"
+        "an unseeded generator (dropout, augmentation, data order), nondeterministic kernels (see "
+        "torch.use_deterministic_algorithms), or code that depends on time"
     )

@@ -1,6 +1,6 @@
-"""The faults of a proof: read from the command line, held against the run, and found again in what it left.
+"""Parse the faults of `keepstep prove`, and check afterwards that each was injected.
 
-A fault that never struck proves nothing: its marker and the incident that followed it are looked for.
+A fault counts as injected only if both its marker file and the resulting incident exist.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from keepstep.core.faults import Fault, parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove.compare import Death
 
-# These are reached once more after the last step, when the ranks wait for each other.
+# These points are reached once more after the last step, when the ranks wait for each other.
 _AT_THE_END = ("gate", "after_gate", "between", "vote", "transfer_source", "transfer_target")
 
 
 def read_faults(kills: Sequence[str], stops: Sequence[str], ranks: int) -> list[Fault]:
-    """The faults of --kill and --stop. Raises UsageError, naming the option that is wrong."""
+    """Parse the --kill and --stop options. Raises UsageError, which names the bad option."""
     faults = [
         _read(option, kind, text, ranks)
         for option, kind, texts in (("--kill", "kill", kills), ("--stop", "stop", stops))
         for text in texts
     ]
     if not faults:
-        raise UsageError("no fault given: say which rank to harm and when, as in --kill rank=1,step=7")
+        raise UsageError("no fault given: specify a rank and a step, as in --kill rank=1,step=7")
     return faults
 
 
@@ -36,22 +36,22 @@ def _read(option: str, kind: str, text: str, ranks: int) -> Fault:
     except ValueError as error:
         raise UsageError(f"{option}: {error}") from None
     if fault.kind != kind:
-        raise UsageError(f"{option}: fault {text!r}: kind={fault.kind} is not for this option")
+        raise UsageError(f"{option}: fault {text!r}: kind={fault.kind} is not valid for this option")
     if fault.rank >= ranks:
         raise UsageError(f"{option}: fault {text!r}: with {ranks} ranks the last one is rank {ranks - 1}")
     if fault.at == "setup" and fault.step != 0:
-        raise UsageError(f"{option}: fault {text!r}: at=setup is before the first step: step=0")
+        raise UsageError(f"{option}: fault {text!r}: at=setup is before the first step and requires step=0")
     return fault
 
 
 def beyond_the_end(fault: Fault, steps: int) -> bool:
-    """Whether a run of so many steps never comes to the fault's place."""
+    """Return whether a run of `steps` steps ends before it reaches the fault."""
     return fault.step > steps or (fault.step == steps and fault.at not in _AT_THE_END)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """What became of one fault. `worker` and `incident` are None when it never struck."""
+    """The outcome of one fault. `worker` and `incident` are None if it was not injected."""
 
     fault: Fault
     worker: int | None = None
@@ -62,15 +62,18 @@ class Strike:
         return self.incident is not None
 
     def why_not(self, steps: int) -> str:
-        """One line about a fault that never struck."""
+        """Explain why the fault was not injected. Empty if it was."""
         if self.struck:
             return ""
         if beyond_the_end(self.fault, steps):
-            return f"{self.fault} never struck: the script has {steps} steps, the last is step {steps - 1}"
+            return (
+                f"{self.fault} was not injected: the script has {steps} steps, the last is step {steps - 1}"
+            )
         if self.worker is not None:
-            return f"{self.fault} never struck: worker {self.worker} had finished before"
+            return f"{self.fault} was not injected: worker {self.worker} had already finished"
         return (
-            f"{self.fault} never struck: rank {self.fault.rank} never came to at={self.fault.at} in that step"
+            f"{self.fault} was not injected: rank {self.fault.rank} never reached at={self.fault.at} "
+            "in that step"
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -87,7 +90,7 @@ class Strike:
 
 
 def strikes(faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[str, Any]]) -> list[Strike]:
-    """What became of each fault: its marker names the worker, an incident has that worker as a victim."""
+    """Match each fault to the worker in its marker file, and to the incident with that victim."""
     incident_of = {
         int(victim["worker"]): int(incident["number"])
         for incident in incidents
@@ -102,7 +105,7 @@ def strikes(faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[
 
 
 def deaths(incidents: Sequence[Mapping[str, Any]]) -> list[Death]:
-    """Everyone who was lost, and the step that he had come to."""
+    """Return the rank and step of every lost worker."""
     return [
         Death(int(victim["rank"]), int(victim["step"] or 0))
         for incident in incidents
@@ -112,7 +115,7 @@ def deaths(incidents: Sequence[Mapping[str, Any]]) -> list[Death]:
 
 
 def _marked(mark: Path) -> int | None:
-    """The worker that a marker ("TIME worker N") names."""
+    """Return the worker named in a marker file ("TIME worker N")."""
     try:
         return int(mark.read_text(encoding="ascii").split()[-1])
     except FileNotFoundError:

@@ -16,7 +16,7 @@ from keepstep.tools.prove.runs import RUNS
 
 @dataclass(slots=True)
 class Folder:
-    """Where the run directories lie. `keep`: not removed at the end."""
+    """The parent of the run directories. It is removed at the end unless `keep` is set."""
 
     path: Path
     keep: bool = False
@@ -24,7 +24,7 @@ class Folder:
 
 @contextlib.contextmanager
 def open_folder(keep: Path | None) -> Iterator[Folder]:
-    """The folder that the user named, or one of our own that is removed when all went well."""
+    """Yield the --keep folder, or a temporary one that is removed unless its `keep` is set."""
     if keep is None:
         folder = Folder(Path(tempfile.mkdtemp(prefix="keepstep-prove-")))
         try:
@@ -34,7 +34,7 @@ def open_folder(keep: Path | None) -> Iterator[Folder]:
                 shutil.rmtree(folder.path, ignore_errors=True)
         return
     if any((keep / name).exists() for name in RUNS):
-        raise UsageError(f"{keep} already holds a proof: choose another --keep")
+        raise UsageError(f"{keep} already contains the runs of a proof: choose another --keep")
     try:
         keep.mkdir(parents=True, exist_ok=True)
     except OSError as error:

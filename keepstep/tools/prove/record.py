@@ -1,8 +1,8 @@
-"""What one run left for the proof: every reported value and every tensor's digest, by rank and step.
+"""Read a run's reported values and tensor digests, by rank and step.
 
-Reads `reports/rank-<r>.jsonl` of a run directory, also while it grows. A step that was computed again has
-several lines; the last one counts. Of a step's digests only their sum stays in memory: the line is read again
-when it is wanted.
+The source is `reports/rank-<r>.jsonl` in a run directory, which may still be growing. A recomputed step has
+several lines, and the last one counts. Only a combined digest per step stays in memory; the per-tensor
+digests are read again on demand.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from keepstep.client.step_reports import Line
 
 @dataclass(frozen=True, slots=True)
 class Prints:
-    """The digests of one rank after one step: their sum, and where the line stands that has them all."""
+    """One rank's combined digest after one step, and the location of its per-tensor digests."""
 
     digest: bytes
     path: Path
@@ -28,7 +28,7 @@ class Prints:
     size: int
 
     def tensors(self) -> dict[str, str]:
-        """Tensor name -> digest, in the script's order. Raises OSError when the file is gone."""
+        """Return the digests by tensor name, in the script's order. Raises OSError if the file is gone."""
         with self.path.open("rb") as file:
             file.seek(self.offset)
             found: dict[str, str] = json.loads(file.read(self.size))["tensors"]
@@ -36,7 +36,7 @@ class Prints:
 
 
 class RunRecord:
-    """Everything that a run reported. `ignored`: names of reported values that are left out."""
+    """Everything that a run reported, except the values named in `ignored`."""
 
     def __init__(self, run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> None:
         self._files = ReportFiles(run_dir)
@@ -52,26 +52,26 @@ class RunRecord:
 
     @property
     def steps(self) -> int:
-        """Steps that were committed on some rank; of a run without digests, those that were reported."""
+        """The number of steps committed on any rank, or the number reported if there are no digests."""
         by_rank = self.prints or self.values
         return max((step for steps in by_rank.values() for step in steps), default=-1) + 1
 
     @property
     def noted_steps(self) -> list[int]:
-        """Every step of which there is a line."""
+        """Every step that has a report line."""
         return sorted(
             {step for by_rank in (self.values, self.prints) for steps in by_rank.values() for step in steps}
         )
 
     def poll(self) -> None:
-        """Take in what was written since the last call."""
+        """Read the lines written since the last call."""
         for entry in self._files.poll():
             self._take(entry)
 
     def _take(self, entry: ReportEntry) -> None:
         rank, fields = entry.rank, entry.fields
         if fields.get("resumed"):
-            return  # a time, no value
+            return  # only a timestamp
         if "tensors" in fields:
             prints = Prints(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
             if fields.get("final"):

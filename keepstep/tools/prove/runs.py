@@ -1,7 +1,6 @@
-"""The three runs of a proof, one after the other, and what comes out of them.
+"""Run the two baseline jobs and the fault-injected job of `keepstep prove`, and judge the result.
 
-Each is a whole job, started as a user starts it. It decides how many of them the question needs, and asks
-`prove_compare` and `prove_faults` what they say.
+Each is a real `keepstep run` job. The third is skipped if the first two already decide the result.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ from keepstep.tools.prove.record import RunRecord, read_suspects
 from keepstep.tools.prove.view import ProveView
 
 NO_LIMIT_S = 30 * 86_400.0
-# A hang must end some time: after this, and so many times what an undisturbed run took.
+# The default time limit with faults: a constant plus a multiple of the baseline's duration.
 HARMED_LIMIT_S, HARMED_LIMIT_FACTOR = 300.0, 10.0
 RUNS = ("undisturbed-1", "undisturbed-2", "with-faults")
 SAID = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
 
 
-class NoProof(KeepstepError):  # noqa: N818 - an outcome, not a fault of this code
-    """A run failed for reasons of its own. The message says which and why."""
+class NoProof(KeepstepError):  # noqa: N818  # an outcome rather than a bug
+    """A run failed for a reason other than the injected faults. The message says which run and why."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What is to be proven."""
+    """The script to test and the faults to inject."""
 
     script: str
     module: bool = False
@@ -50,7 +49,7 @@ class Request:
 
 @dataclass(slots=True, kw_only=True)
 class Proof:
-    """What came out. `identical` is None when the question was never answered."""
+    """The result of `keepstep prove`. `identical` is None if it is inconclusive."""
 
     steps: int
     deterministic: bool = True
@@ -97,7 +96,7 @@ class Proof:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """A job that has ended."""
+    """A finished job."""
 
     record: RunRecord
     exit_code: int
@@ -107,7 +106,7 @@ class Run:
 
 
 def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
-    """The runs, as many as the question needs. Raises NoProof when one fails by itself."""
+    """Execute the runs that are needed. Raises NoProof if one fails for a reason other than the faults."""
     calm = [_undisturbed(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)]
     first, second = (run.record for run in calm)
     proof = Proof(steps=first.steps, strikes=[Strike(fault=fault) for fault in request.faults])
@@ -118,7 +117,7 @@ def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
         proof.cause = usual_cause(difference, state_agrees=same_state(first, second))
         return proof
     if any(beyond_the_end(fault, first.steps) for fault in request.faults):
-        return proof  # known before the third run: it would prove nothing
+        return proof  # a fault cannot be injected, so the third run would prove nothing
     limit_s = request.limit_s or HARMED_LIMIT_S + HARMED_LIMIT_FACTOR * max(run.seconds for run in calm)
     view.begin("with faults", first.steps)
     harmed = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
@@ -129,8 +128,8 @@ def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
     proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(harmed.incidents, "steps_lost"))
     if harmed.exit_code != 0 and not any(strike.worker is not None for strike in proof.strikes):
         raise NoProof(
-            f"the run with faults ended with exit code {harmed.exit_code} before any fault struck; its last output:\n"
-            f"{harmed.last_output}"
+            f"the run with faults exited with code {harmed.exit_code} before any fault was injected; "
+            f"its last output:\n{harmed.last_output}"
         )
     if harmed.exit_code != 0:
         proof.last_output = harmed.last_output
@@ -157,21 +156,21 @@ def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()
 
 
 def _undisturbed(request: Request, run_dir: Path, view: ProveView, number: int) -> Run:
-    view.begin(f"undisturbed, {number} of 2", None)
+    view.begin(f"baseline, {number} of 2", None)
     run = _run(request, run_dir, view, limit_s=request.limit_s or NO_LIMIT_S)
     if run.exit_code != 0:
         raise NoProof(
-            f"left alone, the script ends with exit code {run.exit_code}; its last output:\n{run.last_output}"
+            f"without faults, the script exits with code {run.exit_code}; its last output:\n{run.last_output}"
         )
     if run.incidents:
-        raise NoProof(f"a run was to be undisturbed, and was not: {run.incidents[0].get('reason', '')}")
+        raise NoProof(f"a baseline run had an incident: {run.incidents[0].get('reason', '')}")
     return run
 
 
 def _run(
     request: Request, run_dir: Path, view: ProveView, *, limit_s: float, faults: Sequence[Fault] = ()
 ) -> Run:
-    """One job to its end. `faults`: empty for an undisturbed run, which needs no spares either."""
+    """Run one job to completion. A baseline run has no `faults` and needs no spares."""
     record = RunRecord(run_dir, ignored=request.ignored)
     started_s = time.monotonic()
     with LaunchedJob(
@@ -200,7 +199,7 @@ def _run(
         except JobFailed as error:
             if not faults:
                 raise NoProof(str(error)) from None
-            view.note(f"it did not end within {limit_s:.0f} s and is ended now")
+            view.note(f"the run did not finish within {limit_s:.0f} s: stopping it")
             job.end()
             code = job.exit_code if job.exit_code is not None else -1
             ending = str(error)
@@ -219,23 +218,22 @@ def _sum(incidents: Sequence[dict[str, Any]], name: str) -> int:
     return sum(int(incident.get(name) or 0) for incident in incidents)
 
 
-# ---- what is said -------------------------------------------------------------------------------------
+# ---- output -----------------------------------------------------------------------------------------
 
 
 def verdict(request: Request, proof: Proof) -> list[str]:
-    """The result for a human, its first line the answer."""
+    """Describe the result for the user. The first line is the conclusion."""
     difference = proof.first_difference
     if not proof.deterministic:
         return [
-            "The script does not repeat itself: two undisturbed runs already differ, so nothing is proven about "
-            "Keepstep.",
+            "The script is not deterministic: two baseline runs differ, so recovery cannot be verified.",
             f"first difference: {difference}",
             f"usual cause:      {proof.cause}",
         ]
     missed = [strike.why_not(proof.steps) for strike in proof.strikes if not strike.struck]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
-        f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} computed again"
+        f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
     )
     told = [f"  {incident.get('reason', '')}" for incident in proof.incidents]
     suspects = [
@@ -245,7 +243,7 @@ def verdict(request: Request, proof: Proof) -> list[str]:
     ]
     if difference is not None and difference.what == "exit":
         return [
-            f"Not identical: with faults the run ends with exit code {difference.found}.",
+            f"Not identical: with faults, the run exits with code {difference.found}.",
             cost,
             *told,
             *suspects,
@@ -263,10 +261,10 @@ def verdict(request: Request, proof: Proof) -> list[str]:
             "Recovery needs a surviving replica of every shard (see `keepstep replicas`) and a fault in step 2 or later.",
         ]
     if not proof.identical:
-        return ["No proof: a fault never struck.", *missed]
+        return ["Inconclusive: a fault was not injected.", *missed]
     return [
-        f"Identical: {proof.steps} steps on {request.ranks} ranks; every reported value and every tensor after "
-        f"every step equal the undisturbed run bit for bit.",
+        f"Identical: {proof.steps} steps on {request.ranks} ranks; every reported value and every "
+        "tensor after every step match the baseline run bit for bit.",
         cost,
         *told,
     ]

@@ -1,6 +1,6 @@
-"""What `keepstep prove` shows while its runs are under way: a bar for each on a terminal, lines elsewhere.
+"""The progress display of `keepstep prove`: a bar per run on a terminal, and plain lines otherwise.
 
-Everything goes to stderr, so that --json has stdout for itself.
+Everything goes to stderr, which leaves stdout for --json.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ PLAIN_EVERY_S = 10.0
 
 
 class ProveView:
-    """Shows the runs one after the other; use it as a context manager."""
+    """Displays the runs in sequence. Use it as a context manager."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -44,7 +44,7 @@ class ProveView:
         self._progress.stop()
 
     def begin(self, title: str, total: int | None) -> None:
-        """A run begins; `total` steps, when that is known."""
+        """Start displaying a run. `total` is its number of steps, if known."""
         self._title, self._total, self._step = title, total, 0
         self._said_s = time.monotonic()
         self._task = self._progress.add_task(title, total=total, where="starting")
@@ -52,7 +52,7 @@ class ProveView:
             self._print(f"{title}: starting")
 
     def reached(self, step: int) -> None:
-        """So many steps are reported."""
+        """Update the number of reported steps."""
         if step == self._step:
             return
         self._step = step
@@ -63,11 +63,11 @@ class ProveView:
             self._print(f"{self._title}: {self._where()}")
 
     def note(self, text: str) -> None:
-        """What the launcher itself said."""
+        """Show a message from the launcher."""
         self._print(f"{self._title}: {text}")
 
     def end(self, seconds: float) -> None:
-        """The run has ended."""
+        """Mark the current run as finished."""
         if self._task is not None:
             self._progress.update(
                 self._task,

@@ -17,6 +17,6 @@ def collect_facts(run: RunDirectory, node_dirs: Sequence[Path]) -> RunFacts:
     """Summarize a run, including the step reports in other nodes' run directories. Raises UsageError."""
     for folder in node_dirs:
         if not (folder / "reports").is_dir():
-            raise UsageError(f"--reports {folder}: it holds no reports/, so it is no run directory")
+            raise UsageError(f"--reports {folder}: not a run directory, because it has no reports/")
     reports = merge([read_reports(folder) for folder in dict.fromkeys([run.path, *node_dirs])])
     return facts_of(status_of(run), incidents_of_run(run), reports, time.time())

@@ -1,7 +1,8 @@
-"""One incident as a timeline for Perfetto and chrome://tracing: a row of phases, a row per rank, arrows for copied state.
+"""Export an incident as a timeline for Perfetto and chrome://tracing.
 
-The format is Google's "Trace Event Format", its JSON object form. Times are the ledger's; what a ledger of an
-earlier version does not date is drawn in its order, from the announcement on.
+The output is the JSON object form of Google's Trace Event Format, with a row of phases, a row per rank, and
+arrows for state transfers. Times come from the ledger. Phases that older ledgers do not timestamp are drawn
+in order, starting at the announcement of the new generation.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from keepstep.client.views.incident import member_parts, outcome_and_price
 from keepstep.core.replicas.formatting import size
 from keepstep.errors import UsageError
 
-PROCESS = 1  # the whole incident is one process to the viewer; its main thread has the same number
+PROCESS = 1  # the incident is one process in the viewer; its main thread has the same ID
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """Something that lasted, in seconds of the controller's clock. Spans of a row lie beside or inside each other."""
+    """An interval, in seconds on the controller's clock. The spans of a row are disjoint or nested."""
 
     name: str
     start_s: float
@@ -31,7 +32,7 @@ class Span:
 
 
 def write_trace(incident: Mapping[str, Any], out: Path) -> str:
-    """Write the file. Returns what to tell people; raises UsageError when it cannot be written."""
+    """Write the trace and return a message for the user. Raises UsageError if it cannot be written."""
     draft = out.with_name(f".{out.name}.{os.getpid()}")
     try:
         draft.write_text(json.dumps(trace(incident)), encoding="utf-8")
@@ -43,9 +44,9 @@ def write_trace(incident: Mapping[str, Any], out: Path) -> str:
 
 
 def trace(incident: Mapping[str, Any]) -> dict[str, Any]:
-    """The whole file: `traceEvents` in microseconds since the earliest of them, dated in `otherData`."""
+    """Build the trace. Times are in microseconds since the first event, whose date is in `otherData`."""
     rows = _Rows(incident)
-    # Viewers show the number behind the name: that of rank 3 ends in 3. Nobody may be 0, and the process is 1.
+    # Viewers show the thread ID after the name, so make rank 3's ID end in 3. IDs 0 and 1 are reserved.
     first = 10 ** max(2, len(str(max(rows.by_rank, default=0))))
     threads = {PROCESS: ("phases", _phases(incident))}
     threads |= {first + rank: (f"rank {rank}", row) for rank, row in sorted(rows.by_rank.items())}
@@ -74,7 +75,7 @@ def trace(incident: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-# ---- what lasted ----------------------------------------------------------------------------------
+# ---- spans ----------------------------------------------------------------------------------------
 
 
 def _started_s(incident: Mapping[str, Any]) -> float:
@@ -82,14 +83,14 @@ def _started_s(incident: Mapping[str, Any]) -> float:
 
 
 def _announced_s(incident: Mapping[str, Any]) -> float:
-    """When the generation that resolved it was announced; of one that none resolved, as far as it is known."""
+    """Return when the resolving generation was announced. Without one, return the last known time."""
     if not incident.get("generations"):
         return float(incident.get("closed_s") or incident["opened_s"])
     return float(incident["opened_s"]) + float(incident["phases_s"].get("decide", 0.0))
 
 
 def _phases(incident: Mapping[str, Any]) -> list[Span]:
-    """Each from the end of the one before, as `keepstep incidents show` draws them."""
+    """Return the phases back to back, as `keepstep incidents show` draws them."""
     from keepstep.ledger.incidents import PHASES
 
     at_s = _started_s(incident)
@@ -106,7 +107,7 @@ def _phases(incident: Mapping[str, Any]) -> list[Span]:
 
 
 class _Rows:
-    """The spans of every rank, outer ones first, and of workers that gave their rank away."""
+    """The spans of every rank, outermost first, and of workers that were migration sources."""
 
     def __init__(self, incident: Mapping[str, Any]) -> None:
         self.by_rank: dict[int, list[Span]] = {}
@@ -130,7 +131,7 @@ class _Rows:
                 self.by_rank.setdefault(rank, []).append(cut)
 
     def _played(self, member: Mapping[str, Any]) -> list[Span]:
-        """What a member did from the announcement to its first new step."""
+        """Return a member's spans from the announcement to its first new step."""
         facts = {}
         if member.get("bytes"):
             sources = ", ".join(str(source) for source in member.get("sources") or ())
@@ -158,7 +159,7 @@ class _Rows:
         return [whole, *parts]
 
     def _before(self, incident: Mapping[str, Any]) -> Iterator[tuple[int, Span]]:
-        """(rank, what it did until the announcement): gone, waiting, or played while its new worker was built."""
+        """Yield (rank, span) for the time before the announcement: lost, waiting, or preparing a migration."""
         end_s = self._announced_s
         gone = set()
         for victim in incident.get("victims") or ():
@@ -175,11 +176,12 @@ class _Rows:
             )
         for move in (incident.get("evidence") or {}).get("moves") or ():
             ready_s, rank = float(move.get("ready_s") or 0.0), int(move["rank"])
-            name = f"worker {move['target']} is built, worker {move['source']} trains"
+            name = f"worker {move['target']} prepares, worker {move['source']} trains"
             if ready_s > move["asked_s"] and rank not in gone:
-                facts = {"why": move["reason"], "copied ahead": size(move.get("copied_bytes") or 0)}
+                facts = {"why": move["reason"], "pre-copied": size(move.get("copied_bytes") or 0)}
                 yield rank, Span(name=name, start_s=float(move["asked_s"]), end_s=ready_s, facts=facts)
-        # How the ranks stood is taken just before the first announcement; only of a single one is the time known.
+        # Rank states are captured just before the first announcement, whose time is known only if it was the
+        # only one.
         stands = (incident.get("gathered") or {}).get("stands") or ()
         if len(incident.get("generations") or ()) != 1 or incident.get("cause") == "migration":
             return
@@ -205,7 +207,7 @@ def _named(kind: str, thread: int, **args: Any) -> dict[str, Any]:
 
 
 def _microseconds(seconds: float) -> float:
-    """Whole nanoseconds, so that rounding never lets an inner span end behind its outer one."""
+    """Convert to microseconds, in whole nanoseconds so that no inner span ends after its outer one."""
     return round(seconds * 1e9) / 1000
 
 
@@ -219,7 +221,7 @@ def _complete(span: Span, thread: int, origin_s: float) -> dict[str, Any]:
 
 
 def _arrows(incident: Mapping[str, Any], rows: _Rows, first: int, origin_s: float) -> list[dict[str, Any]]:
-    """From the rank whose worker served the state to the one that received it."""
+    """Return flow events from the source rank to the target rank of each state transfer."""
     events: list[dict[str, Any]] = []
     for member in incident.get("members") or ():
         target = rows.rank_of.get(int(member["worker"]))

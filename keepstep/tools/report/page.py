@@ -1,7 +1,7 @@
-"""A run as one HTML page that needs nothing else: no script, no font, no picture from elsewhere.
+"""Render a run as a self-contained HTML page, without scripts or external resources.
 
-Curves are drawn in boxes that stretch with the page, all words are plain text beside them: it reads the same on a
-phone, in print, and in light or dark. Nothing is told by colour alone.
+Curves stretch with the page and labels are plain text, so the page works on a phone, in print, and in light
+or dark mode. No information is conveyed by color alone.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from keepstep.tools.report.stats import RunFacts, Spread, Stall
 
 MOST_POINTS = 800
 MOST_STALLS = 30
-CLOSE_MARKS = 0.12  # of the width: on a phone their numbers would touch
-FLAT_RATIO = 8.0  # a peak this many times the median would flatten the rest: the axis becomes logarithmic
+CLOSE_MARKS = 0.12  # share of the width; closer labels would overlap on a phone
+FLAT_RATIO = 8.0  # use a logarithmic axis if the peak exceeds this multiple of the median
 WIDTH, HEIGHT = 1000.0, 300.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tick:
-    """`at`: percent of the axis, from the left or from the bottom."""
+    """An axis tick. `at` is a percentage of the axis, from the left or the bottom."""
 
     at: float
     text: str
@@ -35,18 +35,18 @@ class Tick:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """Incidents that lie close together. `first`: the one that the mark leads to; `hits`: where each lies."""
+    """A marker for nearby incidents. It links to incident `first`, and `hits` are their positions."""
 
     at: float
     text: str
     first: int
-    told: str
+    tooltip: str
     hits: Sequence[float]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chart:
-    """A line in its band, as SVG paths in a box of WIDTH by HEIGHT."""
+    """A line and its min-max band, as SVG paths in a box of WIDTH by HEIGHT."""
 
     title: str
     note: str
@@ -58,7 +58,7 @@ class Chart:
 
 
 def page(facts: RunFacts) -> str:
-    """The page's text."""
+    """Return the page's HTML."""
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     environment = Environment(
@@ -83,32 +83,32 @@ def page(facts: RunFacts) -> str:
     )
 
 
-# ---- words, also for a terminal -------------------------------------------------------------------
+# ---- text, also used on the terminal --------------------------------------------------------------
 
 
 def state_of(facts: RunFacts) -> str:
-    """What became of the job, when and how long."""
+    """Describe the job's state, size, start time and duration."""
     status = facts.status
     words = [str(status.get("state", ""))]
     if status.get("world_size"):
         words.append(counted(status["world_size"], "rank"))
     if status.get("started_s"):
-        words.append(f"begun {time.strftime('%Y-%m-%d %H:%M', time.localtime(status['started_s']))}")
+        words.append(f"started {time.strftime('%Y-%m-%d %H:%M', time.localtime(status['started_s']))}")
         if status.get("ended_s"):
             words.append(f"took {seconds(status['ended_s'] - status['started_s'])}")
     return ", ".join(filter(None, words))
 
 
 def headline(facts: RunFacts) -> list[tuple[str, str, str]]:
-    """(name, figure, what it means) of what matters most."""
+    """Return the headline figures as (name, value, explanation)."""
     steps, whose = facts.status.get("step"), "committed by all ranks"
-    if steps is None and facts.step_times_s:  # ledgers of earlier versions do not say
+    if steps is None and facts.step_times_s:  # older ledgers do not record the step
         steps, whose = max(facts.step_times_s) + 1, "reported"
     share = "-" if facts.goodput is None else f"{_floor(100 * facts.goodput, 1):.1f}%"
     of = (
         "from the first step's report to the last"
         if facts.step_times_s
-        else "from start to end, by the ledger"
+        else "from start to end, according to the ledger"
     )
     found = [
         ("goodput", share, f"of {seconds(facts.span_s)} {of}"),
@@ -118,32 +118,33 @@ def headline(facts: RunFacts) -> list[tuple[str, str, str]]:
     if facts.step_times_s:
         others = sum(1 for stall in facts.stalls if not stall.incidents)
         found += [
-            ("usual step", seconds(facts.usual_s), "the median"),
+            ("step time", seconds(facts.usual_s), "median"),
             ("other stalls", str(others), f"cost {seconds(facts.lost_otherwise_s)}"),
         ]
     return found
 
 
 def notes(facts: RunFacts) -> list[str]:
-    """What the reader must know about the figures."""
+    """Return caveats about the figures."""
     found = []
     if not facts.step_times_s:
         found.append(
-            "The script reported no steps: with run.report(loss=...) this page has curves. Goodput leaves out the time "
-            "from first evidence to resumption of each incident."
+            "The script reported no steps: call run.report(loss=...) to get charts. Goodput excludes "
+            "the time from the first sign of each failure until training resumed."
         )
     elif facts.silent_ranks:
         ranks = ", ".join(map(str, facts.silent_ranks[:8])) + (" ..." if len(facts.silent_ranks) > 8 else "")
         found.append(
-            f"No report of rank {ranks} lies here: name the run directories of other nodes with --reports."
+            f"The reports of rank {ranks} are missing: pass the run directories of other nodes with "
+            "--reports."
         )
     if facts.not_numbers:
-        found.append(f"{counted(facts.not_numbers, 'step')} had a loss that is no finite number; left out.")
+        found.append(f"{counted(facts.not_numbers, 'step')} had a non-finite loss, which is not shown.")
     return found
 
 
 def seconds(value: float) -> str:
-    """For people: 34.4 ms, 1.54 s, 12 min 5 s, 3 h 20 min."""
+    """Format a duration, such as 34.4 ms, 1.54 s, 12 min 5 s or 3 h 20 min."""
     if value <= 0:
         return "nothing"
     if value < 0.9995:
@@ -173,7 +174,7 @@ def _longest(stalls: Sequence[Stall]) -> list[Stall]:
 
 
 def _parts(facts: RunFacts) -> list[tuple[str, str, float, str]]:
-    """(kind, name, percent, time) of what the span went into."""
+    """Return the breakdown of the run's time as (kind, name, percent, time)."""
     if facts.span_s <= 0:
         return []
     lost = facts.lost_to_incidents_s + facts.lost_otherwise_s
@@ -202,7 +203,7 @@ def _incident(incident: Mapping[str, Any], facts: RunFacts) -> dict[str, Any]:
         "outcome": outcome_and_price(incident),
         "blame": (incident.get("blame") or {}).get("text", ""),
         "phases": bars,
-        "story": story(incident),
+        "details": story(incident),
     }
 
 
@@ -213,15 +214,15 @@ def _charts(facts: RunFacts) -> list[Chart]:
     times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
     several = any(spread.low != spread.high for spread in facts.losses.values())
     return [
-        _chart("Loss", "mean over the ranks, in the range of all" if several else "", facts.losses, facts),
-        _chart("Time of a step", "seconds", times, facts),
+        _chart("Loss", "mean and range over the ranks" if several else "", facts.losses, facts),
+        _chart("Step time", "seconds", times, facts),
     ] if len(times) > 1 else []  # fmt: skip
 
 
 def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts) -> Chart:
     points, width = gathered(values)
     if width > 1:
-        note += f"{', ' if note else ''}{width} steps to a point"
+        note += f"{', ' if note else ''}{width} steps per point"
     lows, highs = [p.low for _, p in points], [p.high for _, p in points]
     middle = median([p.mean for _, p in points] or [0.0])
     steep = bool(points) and min(lows) > 0 and max(highs) > FLAT_RATIO * middle
@@ -229,7 +230,7 @@ def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts)
         note += f"{', ' if note else ''}logarithmic"
     ticks = _logarithmic(min(lows), max(highs)) if steep else _linear(lows, highs)
     bottom, top = ticks[0], ticks[-1]
-    if steep and top / bottom > 1000:  # in between the powers of ten are enough
+    if steep and top / bottom > 1000:  # over a wide range, label only the powers of ten
         ticks = [value for value in ticks if math.isclose(math.log10(value) % 1, 0, abs_tol=1e-9)]
     steps = [*facts.step_times_s, *facts.losses]
     first, last = min(steps), max(steps)
@@ -259,7 +260,7 @@ def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts)
 
 
 def gathered(values: Mapping[int, Spread]) -> tuple[list[tuple[float, Spread]], int]:
-    """At most MOST_POINTS points, and how many steps each stands for: its mean, its lowest and highest value."""
+    """Downsample to at most MOST_POINTS points (mean, minimum, maximum). Also return the steps per point."""
     steps = sorted(values)
     width = max(1, math.ceil(len(steps) / MOST_POINTS))
     points = []
@@ -273,7 +274,7 @@ def gathered(values: Mapping[int, Spread]) -> tuple[list[tuple[float, Spread]], 
 
 
 def _nice(low: float, high: float, count: int) -> list[float]:
-    """Round values 1, 2 or 5 times a power of ten apart, from at or below `low` to at or above `high`."""
+    """Return about `count` ticks that cover the range, spaced 1, 2 or 5 times a power of ten apart."""
     rough = (high - low) / count or 1.0
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough * 0.999)
@@ -286,7 +287,7 @@ def _linear(lows: Sequence[float], highs: Sequence[float]) -> list[float]:
 
 
 def _logarithmic(low: float, high: float) -> list[float]:
-    """1, 2 and 5 times the powers of ten, from at or below `low` to at or above `high`."""
+    """Return ticks at 1, 2 and 5 times the powers of ten that cover the range."""
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     values = [factor * 10.0**power for power in powers for factor in (1, 2, 5)]
     first = max(index for index, value in enumerate(values) if value <= low * (1 + 1e-9))
@@ -295,7 +296,7 @@ def _logarithmic(low: float, high: float) -> list[float]:
 
 
 def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mark]:
-    """One for each incident that held up a step; close ones share theirs."""
+    """Return a marker for each incident that delayed a step. Nearby incidents share one."""
     groups: list[list[tuple[float, int]]] = []
     for hit in sorted((x(step), number) for number, step in steps.items() if step is not None):
         if groups and hit[0] - groups[-1][0][0] < CLOSE_MARKS:
@@ -312,7 +313,7 @@ def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mar
                 at=50 * (group[0][0] + group[-1][0]),
                 text=f"{numbers[0]}–{numbers[-1]}" if many else str(numbers[0]),
                 first=numbers[0],
-                told="; ".join(f"incident {number}: {told[number]}" for number in numbers[:5]),
+                tooltip="; ".join(f"incident {number}: {told[number]}" for number in numbers[:5]),
                 hits=sorted({round(100 * at, 1) for at, _ in group}),
             )
         )
@@ -320,7 +321,7 @@ def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mar
 
 
 def _table(facts: RunFacts) -> list[tuple[str, str, str]]:
-    """The curves in figures."""
+    """Return the chart data as table rows."""
     times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
     losses = dict(gathered({step: facts.losses[step] for step in facts.losses if step in times})[0])
     return [

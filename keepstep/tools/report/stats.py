@@ -1,7 +1,4 @@
-"""What a run's reports and ledger say together: losses, how long each step took, where time was lost, and goodput.
-
-It counts and attributes; it draws nothing.
-"""
+"""Compute losses, step times, stalls and goodput from a run's reports and ledger."""
 
 from __future__ import annotations
 
@@ -14,14 +11,14 @@ from typing import Any
 
 from keepstep.client.step_reports import Reports
 
-# A step without an incident is told as a stall when it took this many usual ones, and long enough to be noticed.
+# A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_LEAST_S = 3.0, 0.1
 SETTLED_STEPS = 4  # the first steps build buckets, caches and compiled code
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spread:
-    """One value of several ranks: the lowest, the mean and the highest."""
+    """The minimum, mean and maximum of a value across ranks."""
 
     low: float
     mean: float
@@ -30,10 +27,10 @@ class Spread:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stall:
-    """A step that took longer than usual. `lost_s`: what it took beyond a usual one; `incidents`: their numbers."""
+    """A slow step. `lost_s` is its time beyond the median, and `incidents` holds incident numbers."""
 
     step: int
-    at_s: float  # Unix time of its beginning
+    at_s: float  # start, in Unix time
     lasted_s: float
     lost_s: float
     incidents: tuple[int, ...]
@@ -42,12 +39,12 @@ class Stall:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunFacts:
-    """`span_s`: from the first report of a step to the last; of a run without reports, the whole run."""
+    """The statistics of a run. `span_s` runs from the first step report to the last, or else the whole run."""
 
     status: Mapping[str, Any]
     incidents: Sequence[Mapping[str, Any]]
     losses: Mapping[int, Spread] = field(default_factory=dict)
-    not_numbers: int = 0  # steps for which some rank reported a loss that is infinite or none
+    not_numbers: int = 0  # steps in which some rank reported a non-finite loss
     step_times_s: Mapping[int, float] = field(default_factory=dict)
     usual_s: float = 0.0
     stalls: Sequence[Stall] = ()
@@ -59,13 +56,13 @@ class RunFacts:
 
     @property
     def goodput(self) -> float | None:
-        """The share of the span in which steps went on at their usual pace; None when there is no span yet."""
+        """The share of the span not lost to stalls, or None if the span is empty."""
         if self.span_s <= 0:
             return None
         return max(0.0, 1.0 - (self.lost_to_incidents_s + self.lost_otherwise_s) / self.span_s)
 
     def step_of(self, incident: int) -> int | None:
-        """The step that an incident held up most."""
+        """Return the step that an incident delayed most."""
         held = [stall for stall in self.stalls if incident in stall.incidents]
         return max(held, key=lambda stall: stall.lasted_s).step if held else None
 
@@ -73,7 +70,11 @@ class RunFacts:
 def facts_of(
     status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: Reports, now_s: float
 ) -> RunFacts:
-    """`status` and `incidents` as the commands of these names print them; `now_s`: Unix time, for a job that runs."""
+    """Compute the statistics of a run.
+
+    `status` and `incidents` are the JSON output of those commands. `now_s` is the Unix time, used for a
+    running job.
+    """
     started_s = status.get("started_s")
     lines = [line for rank in reports.ranks() for line in reports.lines[rank]]
     if not lines:
@@ -90,7 +91,7 @@ def facts_of(
     first = min(passed)
     usual_s = median([seconds for step, seconds in times.items() if step != first] or [0.0])
     stalls = _stalls(spans, usual_s, _held_up(spans, incidents, now_s))
-    if times[first] <= usual_s:  # how far apart the ranks began, and no step's time
+    if times[first] <= usual_s:  # this is only the skew between the ranks, not a step time
         del times[first]
     return RunFacts(
         status=status,
@@ -109,7 +110,7 @@ def facts_of(
 
 
 def _losses(reports: Reports) -> tuple[dict[int, Spread], int]:
-    """By step, over the ranks; and how many steps had a loss that is no finite number."""
+    """Return the loss spread by step, and the number of steps with a non-finite loss."""
     values: dict[int, list[float]] = {}
     wrong = set()
     for rank in reports.ranks():
@@ -126,7 +127,7 @@ def _losses(reports: Reports) -> tuple[dict[int, Spread], int]:
 
 
 def _passed(reports: Reports) -> dict[int, float]:
-    """When the last rank had reported each step; of one that was computed again, the time that counts."""
+    """Return when the last rank reported each step. For a recomputed step, use the final report."""
     passed: dict[int, float] = {}
     for rank in reports.ranks():
         for step, line in reports.counted(rank).items():
@@ -135,7 +136,7 @@ def _passed(reports: Reports) -> dict[int, float]:
 
 
 def _spans(passed: Mapping[int, float], begun_s: float) -> dict[int, tuple[float, float]]:
-    """Beginning and end of each step. The first begins with the very first report: a run may have started again."""
+    """Return each step's start and end. The first starts at the earliest report, in case of a restart."""
     spans = {}
     last_s = begun_s
     for step, end_s in passed.items():
@@ -145,7 +146,7 @@ def _spans(passed: Mapping[int, float], begun_s: float) -> dict[int, tuple[float
 
 
 def _when(incident: Mapping[str, Any], now_s: float) -> tuple[float, float]:
-    """First evidence and end in Unix time: the ledger dates the opening by both clocks."""
+    """Return an incident's first sign and end in Unix time. The ledger has its opening on both clocks."""
     shift_s = float(incident["time_s"]) - float(incident["opened_s"])
     closed_s = incident.get("closed_s")
     return float(incident["first_evidence_s"]) + shift_s, now_s if closed_s is None else closed_s + shift_s
@@ -158,9 +159,9 @@ def _stops_training(incident: Mapping[str, Any]) -> bool:
 def _held_up(
     spans: Mapping[int, tuple[float, float]], incidents: Sequence[Mapping[str, Any]], now_s: float
 ) -> dict[int, list[int]]:
-    """Incidents by the step that each held up: the one that its verdict names, else the longest that it touched."""
+    """Return incident numbers by delayed step: the recovery plan's target, or else the longest overlapped."""
     found: dict[int, list[int]] = {}
-    steps = list(spans)  # they follow each other in time as well
+    steps = list(spans)  # also in time order
     starts_s, ends_s = [start_s for start_s, _ in spans.values()], [end_s for _, end_s in spans.values()]
     for incident in incidents:
         since_s, until_s = _when(incident, now_s)
@@ -175,7 +176,7 @@ def _held_up(
 def _stalls(
     spans: Mapping[int, tuple[float, float]], usual_s: float, touched: Mapping[int, Sequence[int]]
 ) -> list[Stall]:
-    """The steps that incidents held up, and others that were far too long."""
+    """Return the steps that incidents delayed, and other unusually slow steps."""
     found = []
     limit_s = max(STALL_FACTOR * usual_s, usual_s + STALL_LEAST_S)
     for place, (step, (start_s, end_s)) in enumerate(spans.items()):
@@ -195,7 +196,7 @@ def _stalls(
 
 
 def _covered_s(spans: Iterable[tuple[float, float]]) -> float:
-    """How long at least one of them lasted."""
+    """Return the length of the union of the intervals."""
     covered_s, reached_s = 0.0, -math.inf
     for start_s, end_s in sorted(spans):
         covered_s += max(0.0, end_s - max(start_s, reached_s))

@@ -1,4 +1,4 @@
-"""`keepstep cost` and `keepstep simulate`, from the command line to what they print and write."""
+"""End-to-end tests of the output of `keepstep cost` and `keepstep simulate`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return told
 
 
-def test_the_table_says_what_speaks_against_us(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_includes_tables_and_arguments_against_migration(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([*COST, "--checkpoint-interval", "3h", "--restart", "15min", "--job-length", "30d"]) == 0
     told = " ".join(capsys.readouterr().out.split())
     for part in (
@@ -56,21 +56,23 @@ def test_the_table_says_what_speaks_against_us(capsys: pytest.CaptureFixture[str
         "node of 8 GPUs 4",
         "single GPU 6",
         "mean time to failure $12.18M",
-        "What speaks against live migration",
+        "Arguments against live migration",
         "A well-tuned checkpoint interval alone (40.9 min) reaches 93.6%",
-        "Spares stand idle: 4 cost $841k a year as whole nodes, $105k as single ranks",
+        "Spares are idle: 4 cost $841k a year as whole nodes, or $105k as single ranks",
         "30-50%",
     ):
         assert part in told
 
 
-def test_a_page_needs_nothing_but_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_html_page_is_self_contained_and_matches_json(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     page, picture, figures = tmp_path / "new" / "cost.html", tmp_path / "cost.png", tmp_path / "cost.json"
     assert run([*COST, "--html", str(page), "--png", str(picture), "--json", str(figures)]) == 0
     assert picture.read_bytes().startswith(b"\x89PNG")
     assert [one["key"] for one in json.loads(figures.read_text())["strategies"]] == KEYS
     shades = pyplot.imread(picture)[:, :, :3].reshape(-1, 3)
-    assert len(numpy.unique(shades, axis=0)) > 50, "an empty picture"
+    assert len(numpy.unique(shades, axis=0)) > 50, "the chart is blank"
     sources: list[str] = []
 
     class Sources(HTMLParser):
@@ -91,7 +93,7 @@ def test_a_page_needs_nothing_but_itself(tmp_path: Path, capsys: pytest.CaptureF
         cells = f"<td>{count(wasted)}</td><td>{count(idle)}</td><td>{money(cost)}</td></tr>"
         assert cells in shown.partition(f"<td>{row['name']}</td>")[2].partition("<tr>")[0]
     assert found["inputs"]["spares"] > 0
-    against = shown.partition("<h2>What speaks against live migration</h2>")[2].partition("<h2>")[0]
+    against = shown.partition("<h2>Arguments against live migration</h2>")[2].partition("<h2>")[0]
     assert found["against"] and all(f"<li>{sentence}</li>" in against for sentence in found["against"])
     assert all(f"{formula} ({source})." in shown for _, formula, source in FORMULAS)
 
@@ -133,19 +135,19 @@ def test_every_option_reaches_the_calculation(capsys: pytest.CaptureFixture[str]
     assert other["strategies"][0]["goodput_simulated"] != plain["strategies"][0]["goodput_simulated"]
 
 
-def test_what_only_the_simulation_knows_is_said_to_be_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) -> None:
     def told(*options: str) -> str:
         assert run([*COST, *options]) == 0
         return " ".join(capsys.readouterr().out.split())
 
-    alone, uneven = "change the simulated column alone", "only harms live migration here"
+    alone, uneven = "affect only the simulated column", "penalize only live migration here"
     plain, again, together = told(), told("--offenders", "10%"), told("--together", "10%")
     assert alone not in plain and uneven not in plain
     assert alone in again and uneven not in again
     assert alone in together and uneven in together
 
 
-def test_each_formula_stands_on_the_page_and_in_the_docs_with_its_source() -> None:
+def test_each_formula_is_documented_with_its_source() -> None:
     docs = (Path(__file__).parents[3] / "docs" / "cost.md").read_text()
     for _, formula, source in FORMULAS:
         assert formula in docs and source.split()[0].strip(",") in docs
@@ -154,8 +156,8 @@ def test_each_formula_stands_on_the_page_and_in_the_docs_with_its_source() -> No
         )
 
 
-def test_our_own_formulas_are_what_is_calculated() -> None:
-    """Read from the page and worked out by hand, for a job that loses a fifth of its time."""
+def test_displayed_formulas_match_the_computation() -> None:
+    """Evaluate the displayed formulas for a job that loses a fifth of its time."""
     whole_time, share, load = (formula for _, formula, source in FORMULAS if source == "ours")
     inputs = Inputs(gpus=2048, gpu_hour=3, mttf_h=2.0, spares=9, resolved=0.8, recovery_h=0.1, overhead=0.03)
     strategy = migration(inputs)
@@ -176,11 +178,11 @@ def test_our_own_formulas_are_what_is_calculated() -> None:
         return float(eval(python, {"__builtins__": {}}, known | more))
 
     p = worked_out(share, B=erlang_b(strategy.spares, worked_out(load)))
-    assert 0.4 < p < 0.75, "nearly all or no failures find a spare: that shows nothing"
+    assert 0.4 < p < 0.75, "the test is vacuous if nearly all or no failures find a spare"
     assert strategy.interval_h / worked_out(whole_time, p=p) == pytest.approx(goodput(strategy, inputs))
 
 
-def test_a_terminal_without_the_signs_of_formulas_shows_the_rest() -> None:
+def test_ascii_terminal_replaces_formula_symbols() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", *COST],
         capture_output=True,
@@ -192,7 +194,7 @@ def test_a_terminal_without_the_signs_of_formulas_shows_the_rest() -> None:
     assert done.returncode == 0 and "Young's interval: ?(2?M) (Young, CACM 1974)" in done.stdout
 
 
-def test_every_way_to_tell_the_failure_rate_gives_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_equivalent_failure_rate_options_agree(capsys: pytest.CaptureFixture[str]) -> None:
     told = [
         ("--failures-per-1000-node-days", "6.5"),
         ("--failures-per-gpu-hour", str(6.5e-3 / 24 / 8)),
@@ -209,7 +211,7 @@ def test_every_way_to_tell_the_failure_rate_gives_the_same(capsys: pytest.Captur
     assert found == [pytest.approx(7.2115, rel=1e-4)] * 3
 
 
-def test_the_rate_of_a_trace_and_of_a_ledger(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failure_rate_from_trace_and_ledger(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     of_sample = answer(capsys, "cost", "--gpus", "16384", "--trace", "llama3", "--json", "-")
     assert of_sample["inputs"]["mttf_h"] == pytest.approx(54 * 24 / 419, rel=0.01)
     hours = iter((0, 10, 20, 30, 40, 100))
@@ -224,10 +226,10 @@ def test_the_rate_of_a_trace_and_of_a_ledger(tmp_path: Path, capsys: pytest.Capt
     assert found["inputs"]["mttf_h"] == pytest.approx(25)
 
 
-def test_failures_that_were_foreseen_do_not_make_the_machines_look_better(
+def test_failure_rate_counts_migrations_after_health_warnings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As in the guarantee's report: a move on a machine's warning counts, one that people asked for does not."""
+    """As in the guarantee report, a migration after a warning counts and a requested one does not."""
     hours = iter((0, 10, 20, 30, 100))
     with Ledger(tmp_path / "ledger.sqlite", clock_ns=lambda: next(hours) * 3600 * 10**9) as ledger:
         ledger.append("job", {"job": "j", "world_size": 8})
@@ -235,7 +237,7 @@ def test_failures_that_were_foreseen_do_not_make_the_machines_look_better(
             moved = {"number": number, "cause": "migration", "resolution": "moved", "total_s": 0.1}
             ledger.append("incident_closed", moved | {"evidence": {"moves": [{"by": by}]}})
         ledger.append("end", {"exit_code": 0})
-    # A run directory will do.
+    # A run directory is accepted in place of the ledger.
     found = answer(capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path), "--json", "-")
     assert found["inputs"]["mttf_h"] == pytest.approx(100 * 8 / 2 / 16)
     report = answer(capsys, "guarantee", "report", str(tmp_path), "--json")
@@ -245,15 +247,15 @@ def test_failures_that_were_foreseen_do_not_make_the_machines_look_better(
 @pytest.mark.parametrize(
     ("arguments", "part"),
     [
-        (("--restart", "soon"), "--restart: 'soon' is no duration"),
-        (("--resolved", "130%"), "--resolved: '130%' is no share"),
-        (("--mttf", "8h", "--trace", "llama3"), "--mttf and --trace say the same thing"),
+        (("--restart", "soon"), "--restart: 'soon' is not a duration"),
+        (("--resolved", "130%"), "--resolved: '130%' is not a share"),
+        (("--mttf", "8h", "--trace", "llama3"), "--mttf and --trace are mutually exclusive"),
         (("--replace-unit", "rack"), "--replace-unit must be node or rank"),
         (("--checkpoint-interval", "0"), "interval_h must be above 0"),
         (("--trace", "/nowhere.csv"), "cannot read /nowhere.csv"),
     ],
 )
-def test_bad_input_is_one_clear_line(
+def test_bad_input_gives_one_line_error(
     arguments: tuple[str, ...], part: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert part in refusal(capsys, *COST, *arguments)
@@ -262,7 +264,7 @@ def test_bad_input_is_one_clear_line(
 # ---- traces ---------------------------------------------------------------------------------------
 
 
-def test_the_sample_is_the_published_mix() -> None:
+def test_sample_trace_matches_published_causes() -> None:
     assert SAMPLE_FILE.read_text() == sample()
     # arXiv 2407.21783, table 5. Its seven causes of two or three interruptions are "others".
     assert Counter(failure.cause for failure in load(Path("llama3"))) == {
@@ -281,7 +283,7 @@ def test_the_sample_is_the_published_mix() -> None:
     }
 
 
-def test_json_lines_and_csv_say_the_same(tmp_path: Path) -> None:
+def test_jsonl_and_csv_traces_are_equivalent(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("time_h,cause,rank,repair_h\n5,NIC,,2\n1,GPU,3,\n")
     (tmp_path / "a.jsonl").write_text(
         '{"time_h": 5, "cause": "NIC", "repair_h": 2}\n\n{"time_h": 1, "cause": "GPU", "rank": 3}\n'
@@ -301,14 +303,14 @@ def test_json_lines_and_csv_say_the_same(tmp_path: Path) -> None:
         ("time_h,kind\n", "has no failures"),
     ],
 )
-def test_a_faulty_trace_is_refused_with_its_line(
+def test_invalid_trace_is_rejected_with_line_number(
     text: str, part: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "trace").write_text(text)
     assert part in refusal(capsys, "simulate", str(tmp_path / "trace"), "--gpus", "8")
 
 
-def test_the_sample_is_resolved_by_the_shipped_core_while_spares_last(
+def test_sample_failures_are_resolved_while_spares_last(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     trace = tmp_path / "a_week.csv"
@@ -323,7 +325,7 @@ def test_the_sample_is_resolved_by_the_shipped_core_while_spares_last(
     assert {"rebuilt", "same_map"} == {failure["how"] for failure in rich["failures"]}
 
 
-def test_what_cannot_be_resolved_is_not_said_to_be(
+def test_unresolvable_failures_are_not_counted_as_resolved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     trace = tmp_path / "trace.csv"
@@ -339,10 +341,10 @@ def test_what_cannot_be_resolved_is_not_said_to_be(
     assert "2 of 3 failures" in " ".join(capsys.readouterr().out.split())
 
 
-def test_the_guarantees_rate_is_that_of_the_ledgers_which_the_core_would_have_written(
+def test_simulated_guarantee_rate_counts_ledger_incidents(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Two failures within a recovery are one incident; what strikes while the job is down is in no ledger."""
+    """Two failures in one recovery are one incident, and a failure while the job is down is not recorded."""
     trace = tmp_path / "trace.csv"
     trace.write_text(
         "time_h,kind,rank\n1,process,0\n1.0001,process,5\n9,bug,3\n9.01,process,5\n12,process,7\n"
@@ -358,7 +360,7 @@ def test_the_guarantees_rate_is_that_of_the_ledgers_which_the_core_would_have_wr
     assert "would count 2 of 3 incidents as resolved, and 2 of 2 supported ones: 100%" in shown
 
 
-def test_what_counts_as_resolved_is_the_guarantees_own_rule(
+def test_simulate_uses_the_guarantee_classification(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trace = tmp_path / "trace.csv"

@@ -1,4 +1,4 @@
-"""The command line: bad input is one line and code 2, and torch is never loaded."""
+"""Bad input gives a one-line error and exit code 2, and the CLI never imports torch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    """The one line; nothing may have been written but that."""
+    """Run a command that must fail with exit code 2, and return its only line of output."""
     assert run(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == "" and captured.err.count("\n") == 1
@@ -36,11 +36,11 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("run missing.py", "there is no script missing.py"),
         ("run folder", "folder is not a file"),
         ("run -m no_such_module_at_all", "there is no module no_such_module_at_all"),
-        ("run --no-python no-such-program", "there is no program no-such-program"),
-        ("run -m --no-python x", "exclude each other"),
+        ("run --no-python no-such-program", "there is no executable program no-such-program"),
+        ("run -m --no-python x", "--module and --no-python are mutually exclusive"),
         (
             "run --nproc-per-node 2 --spares 2 --slots 3 train.py",
-            "2 ranks and 2 spares need 4 slots, --slots gives 3",
+            "2 ranks and 2 spares need 4 slots, but --slots is 3",
         ),
         ("run --spares -1 train.py", "--spares must be 0 or more"),
         ("run --spares", "requires an argument"),
@@ -49,7 +49,7 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("run --log-dir train.py train.py", "cannot write the log directory train.py"),
         ("run --nnodes 2 train.py", "--nnodes 2 needs --rdzv-endpoint HOST:PORT"),
         ("run --nnodes 2 --rdzv-endpoint 127.0.0.1:1 train.py", "needs a token"),
-        ("run --nnodes 1:4 train.py", "--nnodes is 1:4: give one number, since the world never shrinks"),
+        ("run --nnodes 1:4 train.py", "--nnodes must be a single number, not 1:4: the world size is fixed"),
         ("run --nnodes two train.py", "--nnodes must be a whole number"),
         ("run --node-rank 1 train.py", "needs --rdzv-endpoint HOST:PORT"),
         (
@@ -58,16 +58,16 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ),
         (
             "run --nnodes 2 --node-rank 0 --rdzv-endpoint 127.0.0.1:0 train.py",
-            "--rdzv-endpoint needs a port that every node knows",
+            "--rdzv-endpoint needs a fixed port, not 0",
         ),
         ("run --nnodes 2 --node-rank 0 --rdzv-endpoint a:b:c train.py", "--rdzv-endpoint must be HOST:PORT"),
         ("run --bind 0.0.0.0:29400 train.py", "a listener on 0.0.0.0 needs a token"),
         ("run --tls-cert a.pem train.py", "--tls-key is missing"),
         ("run --token-file nowhere train.py", "the token file nowhere cannot be read"),
         ("run --labels rack train.py", "--labels must be KEY=VALUE pairs"),
-        ("agent", "which controller?"),
+        ("agent", "--join is required"),
         ("agent --join host:port", "--join must be HOST:PORT"),
-        ("agent --join http://127.0.0.1:1?token=abc", "--join must not carry a token"),
+        ("agent --join http://127.0.0.1:1?token=abc", "--join must not contain credentials or a query"),
         ("agent --join 127.0.0.1:1", "--join needs the job's token"),
         ("controller", "no script given: keepstep controller"),
         ("run --signals-to-handle SIGKILL train.py", "--signals-to-handle must be signals"),
@@ -78,30 +78,33 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("run -m folder.train", "there is no module folder.train: folder has no train"),
         ("prove -m no_such_module.train", "there is no module no_such_module.train"),
         ("prove -m folder.train", "folder has no train"),
-        ("prove --no-python train.py", "name the Python script, or -m MODULE"),
-        ("prove --log-dir logs train.py", "keep them with --keep DIR"),
-        ("prove --nnodes 2 train.py", "a proof runs on this machine alone"),
-        ("prove --max-restarts 2 train.py", "--max-restarts: a proof has the faults that it was ordered"),
+        ("prove --no-python train.py", "pass a Python script, or -m MODULE"),
+        ("prove --log-dir logs train.py", "three run directories: use --keep DIR"),
+        ("prove --nnodes 2 train.py", "prove runs on one machine"),
+        (
+            "prove --max-restarts 2 train.py",
+            "--max-restarts is not supported, because prove injects a fixed set of faults",
+        ),
         ("prove train.py", "no fault given"),
         ("nonsense", "No such command 'nonsense': see keepstep --help"),
-        ("status folder", "folder holds no ledger"),
+        ("status folder", "folder has no ledger"),
         ("status missing", "there is no run directory missing"),
         ("status", "no run found under keepstep-runs/"),
         ("status folder --run other", "two run directories given"),
         ("incidents", "no run found"),
-        ("incidents --run folder show 1", "holds no ledger"),
+        ("incidents --run folder show 1", "has no ledger"),
         ("incidents show", "Missing argument 'N': see keepstep incidents show --help"),
         ("incidents show zero", "Invalid value"),
         ("incidents show 0", "Invalid value"),
     ],
 )
-def test_bad_input_is_one_line_and_code_2(
+def test_bad_input_gives_one_line_and_exit_code_2(
     capsys: pytest.CaptureFixture[str], arguments: str, said: str
 ) -> None:
     assert said in refused(capsys, *arguments.split())
 
 
-def test_an_unreadable_script_is_one_line(
+def test_unreadable_script_is_rejected(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -110,7 +113,7 @@ def test_an_unreadable_script_is_one_line(
     assert "cannot read unreadable.py: permission denied" in refused(capsys, "run", "unreadable.py")
 
 
-def test_nothing_is_created_by_a_refused_run(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_rejected_run_creates_no_directory(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     refused(capsys, "run", "missing.py")
     assert not (tmp_path / "keepstep-runs").exists()
 
@@ -118,13 +121,13 @@ def test_nothing_is_created_by_a_refused_run(capsys: pytest.CaptureFixture[str],
 @pytest.mark.parametrize(
     "arguments", [["--help"], ["--version"], [], ["run", "--help"], ["incidents", "--help"]]
 )
-def test_help_is_no_error(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
+def test_help_exits_with_code_0(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
     assert run(arguments) == 0
     assert "keepstep" in capsys.readouterr().out
 
 
-def test_every_flag_of_torchrun_is_known(capsys: pytest.CaptureFixture[str]) -> None:
-    """Known, whether honoured, said to be without effect, or refused: never "no such option"."""
+def test_every_torchrun_flag_is_recognized(capsys: pytest.CaptureFixture[str]) -> None:
+    """A flag may be honored, ignored with a warning or rejected, but never be an unknown option."""
     code = "from torch.distributed.run import get_args_parser as p; print(*p()._option_string_actions)"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True
@@ -152,7 +155,7 @@ def test_torch_is_never_loaded_for_help(arguments: list[str]) -> None:
     assert done.returncode == 0, done
 
 
-def test_a_library_without_its_commands_says_how_to_install_them(
+def test_missing_cli_dependency_suggests_reinstalling(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "typer", None)
@@ -164,7 +167,7 @@ def test_a_library_without_its_commands_says_how_to_install_them(
     assert "typer is missing" in said and "reinstall" in said and said.count("\n") == 1
 
 
-def test_torch_is_not_loaded_by_the_launcher_either() -> None:
+def test_launcher_does_not_import_torch() -> None:
     code = "import sys, keepstep.launcher.head; sys.exit('torch' in sys.modules)"
     root = Path(__file__).parents[3]
     assert subprocess.run([sys.executable, "-c", code], cwd=root, timeout=60, check=False).returncode == 0

@@ -1,4 +1,4 @@
-"""`keepstep policy`: what it prints it accepts, every fault has its line, and recorded signals tell a story."""
+"""Tests of `keepstep policy show`, `check` and `test`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from keepstep.errors import UsageError
 from keepstep.tools.policy_lint import idle_rules
 
 
-def test_what_show_prints_check_accepts_and_means_the_same(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_show_output_passes_check_and_round_trips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["policy", "show"]) == 0
     file = tmp_path / "policy.toml"
     file.write_text(capsys.readouterr().out)
@@ -25,7 +23,7 @@ def test_what_show_prints_check_accepts_and_means_the_same(
     assert read_policy(file) == Policy()
 
 
-def test_a_files_rules_come_first_and_replace_those_of_the_same_name() -> None:
+def test_file_rules_come_first_and_replace_builtin_rules_by_name() -> None:
     text = """
 dry_run = true
 [[rule]]
@@ -68,7 +66,9 @@ severity = "awful"
 '''
 
 
-def test_every_fault_is_one_line_with_its_number(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_reports_every_error_with_line_number(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "policy.toml"
     file.write_text(FAULTY)
     assert run(["policy", "check", str(file)]) == 2
@@ -81,7 +81,7 @@ def test_every_fault_is_one_line_with_its_number(tmp_path: Path, capsys: pytest.
         (12, "rule 'b': times must be at least 1, not 0"),
         (13, "rule 3 has no name"),
         (15, "rule 3: codes must be a list"),
-        (17, "two rules are called 'b': the first is in line 10"),
+        (17, "two rules are named 'b': the first is on line 10"),
     ]
     assert len(said) == len(expected)
     for line, (number, text) in zip(said, expected, strict=True):
@@ -90,7 +90,7 @@ def test_every_fault_is_one_line_with_its_number(tmp_path: Path, capsys: pytest.
         read_policy(file)
 
 
-def test_rules_that_would_never_act_are_named_and_the_built_in_ones_all_can(
+def test_check_reports_unreachable_rules_and_none_is_builtin(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert not list(idle_rules(Policy()))
@@ -108,27 +108,25 @@ def test_rules_that_would_never_act_are_named_and_the_built_in_ones_all_can(
     assert run(["policy", "check", str(file)]) == 0
     said = capsys.readouterr().err.splitlines()
     expected = [(2, "typo", "nvml sends no 'temprature'"), (7, "nobody", "no source 'nvlm'"),
-                (11, "hasty", "9 readings within 10 s"), (24, "second", "rule 'first' stands before it")]  # fmt: skip
+                (11, "hasty", "9 readings within 10 s"), (24, "second", "the earlier rule 'first' takes every signal")]  # fmt: skip
     for line, (number, name, why) in zip(said, expected, strict=True):
-        assert line.startswith(f"{file}:{number}: rule '{name}' never acts: ") and why in line
+        assert line.startswith(f"{file}:{number}: rule '{name}' is unreachable: ") and why in line
 
 
 @pytest.mark.parametrize(
     ("text", "line"), [("a = 1\nb = [1,\n", 2), ("x = \n", 1), ("rule = 3\n", 1), ("[[rule]\n", 1)]
 )
-def test_what_is_no_toml_or_no_list_of_rules_has_a_line_too(text: str, line: int) -> None:
+def test_invalid_toml_or_rule_list_has_a_line_number(text: str, line: int) -> None:
     policy, faults = check_policy(text)
     assert policy is None and faults[0].line == line
 
 
-def test_a_policy_survives_being_written(tmp_path: Path) -> None:
+def test_written_policy_round_trips(tmp_path: Path) -> None:
     policy = Policy(rules=DEFAULT_RULES[3:5], dry_run=True, spares_per_hour=1, moves_per_rank_per_hour=0)
     assert check_policy(write_policy(policy)) == (policy, [])
 
 
-def test_recorded_signals_tell_what_would_have_been_done_and_why(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     xid = {"source": "kernel", "kind": "xid", "severity": "critical", "slot": 0}
     slow = {"source": "straggler", "kind": "slow_rank", "slot": 1, "value": 1.2}
     lines = [
@@ -162,7 +160,7 @@ def test_recorded_signals_tell_what_would_have_been_done_and_why(
         ),
     ],
 )
-def test_a_line_that_is_no_signal_is_named(
+def test_invalid_signal_is_rejected_with_line_number(
     line: str, why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "events.jsonl"
@@ -172,7 +170,7 @@ def test_a_line_that_is_no_signal_is_named(
     assert f"{file}:1: " in said and why in said
 
 
-def test_the_built_in_rules_stand_in_the_docs() -> None:
+def test_builtin_rules_are_documented() -> None:
     page = (Path(__file__).resolve().parents[3] / "docs" / "policy.md").read_text(encoding="utf-8")
     for rule in DEFAULT_RULES:
         [row] = [line for line in page.splitlines() if line.startswith(f"| `{rule.name}` |")]

@@ -1,4 +1,4 @@
-"""What `status` and `incidents` tell of a job that has ended, from its ledger alone."""
+"""Output of `keepstep status` and `keepstep incidents` for a finished job, from its ledger alone."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from keepstep.ledger.store import Ledger
 from tests.unit.core.harness import training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
-ERASE_LINE, SHOW_CURSOR = b"\x1b[2K", b"\x1b[?25h"  # of every terminal since the VT220
+ERASE_LINE, SHOW_CURSOR = b"\x1b[2K", b"\x1b[?25h"  # standard since the VT220
 
 
 @pytest.fixture
 def run_dir(tmp_path: Path) -> Path:
-    """The ledger that the shipped machine writes for one killed rank."""
+    """A run directory with the ledger that `JobMachine` writes when one rank is killed."""
     machine = JobMachine(JobConfig(world_size=2, spares=1, job="story"))
     events = [
         (0.0, AgentJoined(node="a", slots=3)),
@@ -73,14 +73,16 @@ def run_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_an_incident_is_listed_with_its_price(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_incident_list_shows_duration_and_lost_steps(
+    run_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["incidents", "--run", str(run_dir)]) == 0
     told = capsys.readouterr().out
     assert "rank 1: worker 1 was ended by SIGKILL" in told
     assert "rebuilt from live copies: 2.250 s, 0 steps lost, 1 recomputed" in told
 
 
-def test_one_incident_is_told_in_full_with_bars(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["incidents", "show", "1", "--run", str(run_dir)]) == 0
     lines = capsys.readouterr().out.splitlines()
     bars = {line.split()[0]: line for line in lines if "█" in line}
@@ -91,8 +93,8 @@ def test_one_incident_is_told_in_full_with_bars(run_dir: Path, capsys: pytest.Ca
     assert "nobody passed the gate" in text and "total" in text and "2.250 s" in text
 
 
-def test_who_still_built_its_model_is_not_drawn_as_connecting() -> None:
-    """A warm spare: the survivor connects, and waits for it there."""
+def test_model_building_is_not_drawn_as_connecting() -> None:
+    """The survivor waits in the connect phase while a warm spare builds its model."""
     members = [
         {"worker": 0, "rank": 0, "connect_s": 3.0, "vote_s": 0.5, "voted_s": 3.5, "resumed_s": 4.0},
         {"worker": 2, "rank": 1, "connect_s": 0.5, "vote_s": 0.5, "voted_s": 3.5, "resumed_s": 4.0},
@@ -101,10 +103,10 @@ def test_who_still_built_its_model_is_not_drawn_as_connecting() -> None:
     text = story({**incident, "phases_s": {"connect": 3.0, "vote": 0.5, "resume": 0.5}, "total_s": 4.0})
     drawn = {line.split()[1]: line.split()[3] for line in text.splitlines() if line.startswith("  rank ")}
     assert drawn == {"0": 36 * "c" + 6 * "v" + 6 * "-", "1": 30 * "." + 6 * "c" + 6 * "v" + 6 * "-"}
-    assert "to do       nothing for the training" in text
+    assert "to do       none for training" in text
 
 
-def test_a_planned_move_reads_as_one_and_blames_nobody() -> None:
+def test_planned_migration_is_not_shown_as_a_failure() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     for worker in (0, 1, 2, 3):
@@ -113,16 +115,16 @@ def test_a_planned_move_reads_as_one_and_blames_nobody() -> None:
     job.resume_all(7)
     [body] = job.persisted("incident_closed")
     text = story({**body, "state": "closed", "time_s": 0.0})
-    assert "cause       a planned move" in text and "copied      17.4 kB of state at the switch" in text
-    assert "verdict     all ranks switched after 6 committed steps" in text
-    assert "    rank 1: worker 1 -> 3: hot" in text and "10 B copied ahead in 0.100 s" in text
+    assert "cause       planned migration" in text and "copied      17.4 kB of state at the switch" in text
+    assert "plan        all ranks switched after 6 committed steps" in text
+    assert "    rank 1: worker 1 -> 3: hot" in text and "10 B pre-copied in 0.100 s" in text
     [source] = [line for line in text.splitlines() if line.startswith("  worker 1 ")]
     assert "left" in source
     for wrong in ("{", "?", "SIGKILL", "victims", "blame", "before the decision"):
         assert wrong not in text, text
 
 
-def test_json_is_the_same_before_and_after_show(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_and_show_print_the_same_json(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["incidents", "--json", "--run", str(run_dir)]) == 0
     listed = json.loads(capsys.readouterr().out)
     assert run(["incidents", "--run", str(run_dir), "show", "1", "--json"]) == 0
@@ -130,14 +132,12 @@ def test_json_is_the_same_before_and_after_show(run_dir: Path, capsys: pytest.Ca
     assert list(listed[0]["phases_s"]) and listed[0]["state"] == "closed"
 
 
-def test_an_incident_that_is_not_there_is_one_line(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_incident_is_rejected(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["incidents", "show", "2", "--run", str(run_dir)]) == 2
     assert "no incident 2" in capsys.readouterr().err
 
 
-def test_the_status_of_an_ended_job_comes_from_its_ledger(
-    run_dir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_of_finished_job_comes_from_ledger(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["status", str(run_dir), "--json"]) == 0
     status = json.loads(capsys.readouterr().out)
     assert status["live"] is False and status["state"] == "failed" and status["exit_code"] == 143
@@ -147,9 +147,7 @@ def test_the_status_of_an_ended_job_comes_from_its_ledger(
     assert re.search(r"ended with exit code 143 after \d+\.\d s: stopped by SIGTERM", capsys.readouterr().out)
 
 
-def test_whoever_watches_on_a_terminal_sees_the_table_in_place(
-    run_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_status_watch_redraws_in_place_on_a_terminal(run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower = os.openpty()
     monkeypatch.setenv("TERM", "xterm")
     with os.fdopen(follower, "w") as terminal:
@@ -160,11 +158,13 @@ def test_whoever_watches_on_a_terminal_sees_the_table_in_place(
             shown += os.read(leader, 4096)
     os.close(leader)
     assert b"story" in shown and b"ended with exit code 143" in shown
-    assert ERASE_LINE in shown, "what was drawn is drawn over"
+    assert ERASE_LINE in shown, "the table is redrawn in place"
 
 
-def test_a_stale_address_does_not_hide_the_ledger(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A controller that was killed leaves controller.json; its id may belong to another process by now."""
+def test_status_falls_back_to_ledger_when_address_is_stale(
+    run_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A killed controller leaves controller.json behind, and its PID may have been reused."""
     (run_dir / "token").write_text("t")
     address = {"url": "http://127.0.0.1:9", "job": "story", "pid": 1, "token_file": "token"}
     (run_dir / "controller.json").write_text(json.dumps(address))
@@ -172,7 +172,7 @@ def test_a_stale_address_does_not_hide_the_ledger(run_dir: Path, capsys: pytest.
     assert json.loads(capsys.readouterr().out)["live"] is False
 
 
-def test_a_bundle_says_where_the_evidence_lies_that_it_lacks(
+def test_bundle_reports_where_missing_diagnostics_are(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = [
@@ -185,13 +185,13 @@ def test_a_bundle_says_where_the_evidence_lies_that_it_lacks(
     assert run(["incidents", "bundle", "1", "--run", str(run_dir), "--out", str(run_dir / "out.tar.gz")]) == 0
     told = capsys.readouterr().out.splitlines()
     assert told[1:] == [
-        "  without a: its evidence lies on that node, in evidence/incident-1/a/ of its run directory",
-        "  without b: its evidence lies on that node, in evidence/incident-1/b/ of its run directory",
-        "  without c: it kept none (too late)",
+        "  missing a: its diagnostics are on that node, in evidence/incident-1/a/ of its run directory",
+        "  missing b: its diagnostics are on that node, in evidence/incident-1/b/ of its run directory",
+        "  missing c: it saved no diagnostics (too late)",
     ]
 
 
-def test_what_the_kernel_said_of_hardware_stands_with_its_node(
+def test_kernel_messages_are_listed_under_their_node(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = [
@@ -210,9 +210,9 @@ def test_what_the_kernel_said_of_hardware_stands_with_its_node(
     assert lines[place + 6] == "    b: evidence/incident-1/b/"
 
 
-def test_verify_names_the_first_wrong_entry(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_reports_first_altered_entry(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["incidents", "--verify", "--run", str(run_dir)]) == 0
-    assert "the chain holds" in capsys.readouterr().err
+    assert "hash chain verified" in capsys.readouterr().err
     db = sqlite3.connect(run_dir / "ledger.sqlite")
     db.execute("DROP TRIGGER entries_are_never_changed")
     db.execute("UPDATE entries SET body = '{}' WHERE sequence = 3")
@@ -222,7 +222,7 @@ def test_verify_names_the_first_wrong_entry(run_dir: Path, capsys: pytest.Captur
     assert "entry 3 (note) was altered" in capsys.readouterr().err
 
 
-def test_a_newer_ledger_is_refused_in_one_line(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_newer_ledger_is_rejected_in_one_line(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     db = sqlite3.connect(run_dir / "ledger.sqlite")
     db.execute("PRAGMA user_version = 9")
     db.close()
@@ -238,7 +238,7 @@ def test_a_newer_ledger_is_refused_in_one_line(run_dir: Path, capsys: pytest.Cap
         assert "newer Keepstep" in said and said.count("\n") == 1
 
 
-def test_later_entries_complete_earlier_ones() -> None:
+def test_later_entries_are_merged_into_the_incident() -> None:
     book = IncidentBook()
     book.add("incident", {"number": 1, "reason": "r", "phases_s": {"detect": 0.5}}, 10.0)
     book.add("incident_phase", {"number": 1, "phases_s": {"decide": 0.25}}, 11.0)

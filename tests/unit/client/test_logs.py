@@ -1,4 +1,4 @@
-"""`keepstep logs`: moments as people write them, lines as they are shown, mistakes in one line."""
+"""Tests of `keepstep logs`: time parsing, formatting, merging and errors."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ NOW_S = datetime.datetime(2026, 11, 30, 14, 30).timestamp()
         ("2026-11-30T14:29:30", 30),
     ],
 )
-def test_moments_are_read(text: str, before_s: float) -> None:
+def test_since_accepts_relative_and_absolute_times(text: str, before_s: float) -> None:
     assert parse_since(text, NOW_S) == int((NOW_S - before_s) * 1e9)
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "10", "25:00", "-5m"])
-def test_what_is_no_moment_is_refused(text: str) -> None:
+def test_invalid_since_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="--since"):
         parse_since(text, NOW_S)
 
 
-def test_a_line_says_when_and_who() -> None:
+def test_line_shows_time_and_origin() -> None:
     at = int(NOW_S * 1e9) + 250_000_000
     assert shown(Line(at, 7, "stdout", "loss 1", 2, 1)) == "14:30:00.250 [rank 2 | worker 7 | gen 1] loss 1"
     assert shown(Line(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
@@ -57,7 +57,7 @@ def test_several_nodes_are_merged_by_time() -> None:
 
 
 def source(worker: int, *batches: list[int] | None) -> Stream:
-    """A node whose logs hold these lines, by their times; None: it does not answer."""
+    """Return a node's stream whose batches have lines at these times. None is a failed read."""
     answers = iter(batches)
 
     def read(cursors: dict[str, int]) -> Batch:
@@ -69,13 +69,13 @@ def source(worker: int, *batches: list[int] | None) -> Stream:
     return Stream("n", read)
 
 
-def test_nodes_that_share_a_run_directory_tell_each_line_once() -> None:
+def test_shared_run_directory_yields_each_line_once() -> None:
     story = Story([source(0, [1, 2], [3, 4], None), source(0, [1, 2, 3], [4], [5, 6])])
     assert [line.text for line in story.lines()] == list("12")
-    assert story.cursors() == {"0.stdout": 2}, "the other node has read on to line 3"
+    assert story.cursors() == {"0.stdout": 2}, "the other stream is already at line 3"
     assert [line.text for line in story.lines()] == list("34")
     assert [line.text for line in story.lines()] == list("56"), (
-        "the other one goes on for a node that is gone"
+        "the other stream takes over from the failed one"
     )
 
 
@@ -92,7 +92,7 @@ def run_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_finished_job_is_shown_to_its_last_line_and_a_follower_ends(
+def test_finished_job_shows_last_line_and_follow_exits(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for arguments in (["logs", str(run_dir)], ["logs", "-f", "--run", str(run_dir)]):
@@ -103,20 +103,20 @@ def test_a_finished_job_is_shown_to_its_last_line_and_a_follower_ends(
         ]
 
 
-def test_logs_of_other_nodes_are_said_to_lie_there(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of all that ever had a worker, not only of those that played a rank at the end."""
+def test_warns_about_logs_on_other_nodes(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The warning covers every node that had a worker, not only those with a rank at the end."""
     with Ledger(run_dir / "ledger.sqlite") as ledger:
         for worker in (2, 3):
             ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
     assert run(["logs", str(run_dir)]) == 0
     told = capsys.readouterr()
     assert "hello" in told.out
-    assert "without n2, n3, " in told.err and told.err.count("\n") == 1
+    assert "missing the logs of n2, n3, " in told.err and told.err.count("\n") == 1
     assert run(["logs", str(run_dir), "--node", "n3"]) == 0
-    assert "without n3, " in capsys.readouterr().err
+    assert "missing the logs of n3, " in capsys.readouterr().err
 
 
-def test_of_nodes_that_are_gone_the_last_lines_are_shown_and_said_to_be_no_more(
+def test_saved_last_lines_of_remote_nodes_are_shown_with_warning(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Ledger(run_dir / "ledger.sqlite") as ledger:
@@ -129,7 +129,9 @@ def test_of_nodes_that_are_gone_the_last_lines_are_shown_and_said_to_be_no_more(
         told = capsys.readouterr()
         assert told.out.count("[rank 1 | worker 2 | gen 0] at ") == 2 and "hello" in told.out
         partly, wholly = told.err.splitlines()
-        assert "of n2 only the last lines are here" in partly and "without n3, " in wholly
+        assert (
+            "only the last lines of n2 are available here" in partly and "missing the logs of n3, " in wholly
+        )
     for options, count in (
         (["--rank", "0"], 0),
         (["--rank", "1"], 2),
@@ -144,7 +146,7 @@ def test_of_nodes_that_are_gone_the_last_lines_are_shown_and_said_to_be_no_more(
 
 @pytest.fixture
 def node_dir(tmp_path: Path) -> Path:
-    """What an agent leaves behind where no controller runs."""
+    """The run directory of a node that has an agent but no controller."""
     logs = tmp_path / "keepstep-runs" / "j" / "logs"
     logs.mkdir(parents=True)
     (logs / "worker-4.stdout").write_text("of node n1\n")
@@ -153,7 +155,7 @@ def node_dir(tmp_path: Path) -> Path:
     return logs.parent
 
 
-def test_a_node_s_own_run_directory_shows_its_logs(
+def test_logs_can_be_read_from_a_node_run_directory(
     node_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(node_dir.parent.parent)
@@ -171,7 +173,7 @@ def test_a_node_s_own_run_directory_shows_its_logs(
         assert said in told.err and told.err.count("\n") == 1 and not told.out
 
 
-def test_a_follower_gives_up_on_a_job_that_went_with_its_controller(
+def test_follow_exits_when_job_died_with_its_controller(
     run_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (run_dir / "ledger.sqlite").unlink()
@@ -182,12 +184,10 @@ def test_a_follower_gives_up_on_a_job_that_went_with_its_controller(
     told = capsys.readouterr()
     assert "hello" in told.out
     away, gone = told.err.splitlines()
-    assert "the controller is away" in away and "no end was written" in gone
+    assert "the controller is unavailable" in away and "no end was recorded" in gone
 
 
-def test_ranks_and_nodes_that_the_job_does_not_have_are_refused(
-    run_dir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_unknown_rank_or_node_is_rejected(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for arguments, said in ((["--rank", "2"], "there is no rank 2"), (["--node", "x"], "there is no node x")):
         assert run(["logs", str(run_dir), *arguments]) == 2
         told = capsys.readouterr().err

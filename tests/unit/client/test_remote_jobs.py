@@ -1,4 +1,4 @@
-"""Jobs whose controller runs on another machine, or is dead: what is asked, what is said, which command starts it again."""
+"""Commands against a remote or dead controller, and the command that restarts it."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ from tests.support.certificates import Authority
 from tests.unit.controller import scripted
 
 TOKEN = "a-token-of-the-tests-only"
-NOBODY = 2**22 + 7  # above every process id
+NOBODY = 2**22 + 7  # above the largest possible PID
 
 
 @pytest.fixture
 def left(tmp_path: Path) -> RunDirectory:
-    """A run without an end, whose controller's process is not there; port 9 answers nobody."""
+    """An unfinished run whose controller process does not exist. Nothing listens on port 9."""
     found = RunDirectory(tmp_path)
     found.make()
     with Ledger(found.ledger) as ledger:
@@ -63,7 +63,7 @@ def change(found: RunDirectory, **values: object) -> None:
     write_private(found.address_file, json.dumps({**body, **values}))
 
 
-def test_a_process_that_is_gone_from_this_machine_is_lost(
+def test_dead_local_controller_is_reported_as_lost(
     left: RunDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert left.address() is None
@@ -72,7 +72,7 @@ def test_a_process_that_is_gone_from_this_machine_is_lost(
     assert (status["state"], status["silence"], status["again"]) == ("lost", None, None)
 
 
-def test_over_a_shared_disk_a_controller_is_asked_and_not_called_dead(
+def test_controller_on_another_machine_is_not_reported_as_dead(
     left: RunDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     change(left, machine="another", host="node7")
@@ -80,29 +80,29 @@ def test_over_a_shared_disk_a_controller_is_asked_and_not_called_dead(
     assert address is not None and address.host == "node7"
     assert run(["status", str(left)]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert "does not answer" in text and "it was started on node7" in text and "is gone" not in text
+    assert "is not responding" in text and "it was started on node7" in text and "controller died" not in text
 
 
-def test_after_its_machine_was_restarted_a_dead_controller_s_command_is_shown_there(
+def test_restart_command_is_shown_after_a_reboot(
     left: RunDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def said() -> str:
         assert run(["status", str(left)]) == 0
         return capsys.readouterr().out
 
-    change(left, machine="the boot before/1")  # as this machine wrote it then
-    assert "its controller is dead, and its workers with it: start the job again" in " ".join(said().split())
+    change(left, machine="the boot before/1")  # the identity of this machine before a reboot
+    assert "its controller is dead, and so are its workers: restart the job" in " ".join(said().split())
     write_private(left.job_file, json.dumps({"again": "cd /w && keepstep controller t.py"}))
     text = said()
-    assert "If this machine was restarted since" in text and "\n  cd /w && keepstep controller t.py\n" in text
+    assert "If this machine has rebooted since" in text and "\n  cd /w && keepstep controller t.py\n" in text
     change(left, host=f"not-{socket.gethostname()}")
     assert "keepstep controller" not in said()
 
 
-def test_the_ledger_of_a_node_that_took_the_controllers_place_is_found_in_its_run_directory(
+def test_run_directory_resolves_to_newest_controller_after_failover(
     left: RunDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a shared disk, and on that node, `keepstep status` showed the dead controller's, or none."""
+    """Regression: on a shared disk or on that node, status showed the old ledger or none."""
     monkeypatch.chdir(left.path.parent)
     for number, name in (("9", "a"), ("10", "b-c")):
         place = left.path / f"controller-{number}-{name}"
@@ -115,10 +115,10 @@ def test_the_ledger_of_a_node_that_took_the_controllers_place_is_found_in_its_ru
     assert str(find_job(None, str(left), None, None, nodes_do=True)) == str(left), "this node's own logs"
 
 
-def test_a_controller_that_took_anothers_place_is_known_by_its_address_and_not_by_name(
+def test_replacement_controller_certificate_is_not_checked_by_name(
     tmp_path: Path,
 ) -> None:
-    """Its certificate is for another name, as between nodes: neither `keepstep status` there nor a restarted agent reached it."""
+    """Regression: its certificate names another host, so status and restarted agents could not connect."""
     files = Authority(tmp_path / "tls").issue("node", ["localhost"])
 
     async def story(job: scripted.Job, running: asyncio.Task[int]) -> None:
@@ -142,7 +142,7 @@ def test_a_controller_that_took_anothers_place_is_known_by_its_address_and_not_b
     assert moved_to(tmp_path) == Endpoint("10.0.0.2", 7, named=False)
 
 
-# Each command while one file or folder is closed, in a process that may not read everything as root does.
+# Runs each command with one path made unreadable. The process must not have root's permission override.
 WHILE_CLOSED = """
 import json, os, sys
 from keepstep.cli.main import run
@@ -155,7 +155,7 @@ for path, command in json.loads(sys.argv[1]):
 """
 
 
-def test_another_users_job_is_neither_called_dead_nor_passed_over(left: RunDirectory) -> None:
+def test_permission_error_on_another_users_job_is_reported(left: RunDirectory) -> None:
     change(left, pid=os.getpid())
     log = left.path / "logs" / "worker-0.stdout"
     log.touch()
@@ -177,11 +177,11 @@ def test_another_users_job_is_neither_called_dead_nor_passed_over(left: RunDirec
     answers = re.split(r"exit (\d+)\n", done.stdout)
     assert [int(code) for code in answers[1::2]] == [code for _, _, code in steps], done.stdout
     for (path, _, code), said in zip(steps, answers[::2], strict=False):
-        assert f"{path} is closed to you: it belongs to " in said and "is gone" not in said
+        assert f"{path} is closed to you: it belongs to " in said and "controller died" not in said
         assert code == 0 or said.count("\n") == 1
 
 
-def test_a_controller_is_named_by_its_address_and_a_token_file(
+def test_join_selects_a_job_by_address_and_token_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -190,8 +190,8 @@ def test_a_controller_is_named_by_its_address_and_a_token_file(
     assert isinstance(found, JobElsewhere)
     assert (found.address().url, found.address().token) == ("http://node0:29400", TOKEN)
     for wrong, why in (
-        ((None, "r", "node0", "t"), "both name a job"),
-        ((None, "r", None, "t"), "belongs to --join"),
+        ((None, "r", "node0", "t"), "are mutually exclusive"),
+        ((None, "r", None, "t"), "requires --join"),
         ((None, None, "node0", None), "needs the job's token"),
         ((None, None, "https://node0", "t"), "--tls-cert"),
     ):
@@ -206,16 +206,16 @@ def test_a_controller_is_named_by_its_address_and_a_token_file(
         "undrain n", "health", "health report --node n --kind k", "fill add true", "fill list", "fill remove 1",
     ],
 )  # fmt: skip
-def test_where_nobody_answers_it_is_one_line(
+def test_unreachable_controller_gives_one_line_error(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_private(tmp_path / "t", TOKEN)
     assert run([*command.split(), "--join", "127.0.0.1:9", "--token-file", str(tmp_path / "t")]) == 1
     said = capsys.readouterr().err
-    assert "127.0.0.1:9 does not answer" in said and said.count("\n") == 1
+    assert "127.0.0.1:9 is not responding" in said and said.count("\n") == 1
 
 
-# What changes something, and what the controller is to hear of it.
+# Commands that change a job, and the event that the controller must receive for each.
 CHANGES = {
     "migrate --rank 1 --wait 0": MigrationRequested(rank=1, reason="asked for by hand", by="me"),
     "drain n --wait 0": DrainRequested(node="n", reason="asked for by hand", by="me"),
@@ -225,7 +225,7 @@ CHANGES = {
 }
 
 
-def test_another_machine_changes_a_job_with_its_token_and_only_looks_with_the_readers(
+def test_remote_changes_require_the_full_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("LOGNAME", "me")
@@ -247,7 +247,7 @@ def test_another_machine_changes_a_job_with_its_token_and_only_looks_with_the_re
                 code, said = await told(command, "reader")
                 assert code == 2 and "this token may only read" in said and said.count("\n") == 1, command
             assert not asked(job)
-            assert await told("fill list", "reader") == (0, "no fill jobs\n")
+            assert await told("fill list", "reader") == (0, "no backfill jobs\n")
             assert (await told("health", "reader"))[0] == 0
             for command in (*CHANGES, signal):
                 code, said = await told(command, "full")
@@ -263,39 +263,42 @@ def test_another_machine_changes_a_job_with_its_token_and_only_looks_with_the_re
 
 
 class Willing(scripted.ScriptedMachine):
-    """It refuses nothing."""
+    """A machine that accepts every request."""
 
     def refusal(self, event: object) -> None:
         return None
 
 
-def test_where_no_controller_lives_nobody_says_that_there_are_no_fill_jobs(
+def test_commands_fail_without_a_running_controller(
     left: RunDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for command in ("fill list", "health", "undrain n"):
         assert run([*command.split(), "--run", str(left)]) == 2
         said = capsys.readouterr()
-        assert not said.out and "no living controller that could be asked" in said.err
+        assert not said.out and "has no running controller" in said.err
     change(left, pid=os.getpid())
     assert run(["fill", "list", "--run", str(left)]) == 1
-    assert "127.0.0.1:9 does not answer" in capsys.readouterr().err
+    assert "127.0.0.1:9 is not responding" in capsys.readouterr().err
 
 
-def test_a_move_whose_controller_falls_silent_is_not_called_failed(
+def test_migration_result_is_unknown_when_controller_stops_responding(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     job = JobElsewhere(Address(url="http://127.0.0.1:9", token=TOKEN, pid=0, job=""))
     assert follow_moves(job, {0: 0}, 1.0) == EXIT_TEMPFAIL
-    assert "does not answer" in (said := capsys.readouterr().err) and "not known here" in said
+    assert (
+        "is not responding" in (said := capsys.readouterr().err)
+        and "the result of the migration is unknown" in said
+    )
 
 
-def test_a_node_s_own_folder_and_a_controller_are_two_ways(capsys: pytest.CaptureFixture[str]) -> None:
+def test_health_report_rejects_dir_with_join(capsys: pytest.CaptureFixture[str]) -> None:
     for words in (["--join", "n0", "report"], ["report", "--join", "n0"]):
         assert run(["health", *words, "--dir", "d", "--kind", "k"]) == 2
-        assert "--join asks a controller: give one" in capsys.readouterr().err
+        assert "--dir and --join are mutually exclusive" in capsys.readouterr().err
 
 
-def test_the_command_that_starts_a_controller_again_finds_its_run_directory_from_anywhere(
+def test_restart_command_works_from_any_directory(
     tmp_path: Path,
 ) -> None:
     typed = ["/bin/keepstep", "controller", "--nnodes", "2", "t.py", "--run", "a b"]
@@ -307,7 +310,7 @@ def test_the_command_that_starts_a_controller_again_finds_its_run_directory_from
     assert command_again(typed, "t.py", tmp_path, {}).endswith("&& keepstep controller --run=r t.py")
 
 
-def test_that_command_has_the_settings_that_were_variables_and_no_secret(tmp_path: Path) -> None:
+def test_restart_command_includes_settings_variables_but_no_secrets(tmp_path: Path) -> None:
     given = {
         "KEEPSTEP_NNODES": "4",
         "PET_NPROC_PER_NODE": "8",
@@ -326,7 +329,7 @@ def test_that_command_has_the_settings_that_were_variables_and_no_secret(tmp_pat
     assert words[4:] == ["keepstep", "controller", "--log-dir", str(tmp_path), "t.py"]
 
 
-def test_under_systemd_the_unit_is_started_and_not_the_unit_of_whoever_started_it(tmp_path: Path) -> None:
+def test_restart_command_uses_systemd_only_for_the_main_process(tmp_path: Path) -> None:
     def line(group: str, pid: int) -> str:
         (tmp_path / "cgroup").write_text(f"1:name=systemd:{group}\n0::{group}\n")
         environ = {"INVOCATION_ID": "0f", "SYSTEMD_EXEC_PID": str(pid), "KEEPSTEP_NNODES": "4"}
@@ -340,7 +343,7 @@ def test_under_systemd_the_unit_is_started_and_not_the_unit_of_whoever_started_i
     assert "keepstep controller" in line("/user.slice/user-7.slice/session-1.scope", os.getpid())
 
 
-def test_proposed_commands_name_the_job_as_it_was_named() -> None:
+def test_suggested_commands_repeat_the_job_flags() -> None:
     assert asked_by(None, None, None) == ""
     assert asked_by("my run", None, None) == " --run 'my run'"
     assert asked_by(None, "n0", "t") == " --join n0 --token-file t"

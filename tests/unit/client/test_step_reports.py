@@ -1,4 +1,4 @@
-"""What follows from the ranks' reports: the line that counts, the time of a recovery, equality bit for bit."""
+"""Reading step reports, comparing runs and measuring recovery time."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def two_ranks(folder: Path, loss: float = 1.0, digest: str = "aa") -> Reports:
     return read_reports(folder)
 
 
-def test_the_last_line_of_a_step_counts(tmp_path: Path) -> None:
+def test_last_line_of_a_step_counts(tmp_path: Path) -> None:
     write(tmp_path, 0, step(0, 1.0, loss=3.0), step(1, 2.0, loss=2.5), step(1, 3.0, generation=1, loss=2.0))
     assert {s: line.loss for s, line in read_reports(tmp_path).counted(0).items()} == {0: 3.0, 1: 2.0}
 
 
-def test_a_line_still_being_written_is_read_once_it_is_whole(tmp_path: Path) -> None:
+def test_partial_line_is_read_once_complete(tmp_path: Path) -> None:
     write(tmp_path, 0, step(0, 1.0))
     path = tmp_path / "reports" / "rank-0.jsonl"
     text = json.dumps(step(1, 2.0))
@@ -74,19 +74,19 @@ def test_equal_runs_are_identical(tmp_path: Path) -> None:
     assert (compared.identical, compared.steps, compared.ranks, compared.difference) == (True, 2, 2, "")
 
 
-def test_the_last_bit_of_one_loss_is_a_difference(tmp_path: Path) -> None:
+def test_one_bit_difference_in_a_loss_is_detected(tmp_path: Path) -> None:
     compared = compare(two_ranks(tmp_path / "a"), two_ranks(tmp_path / "b", loss=1.0000000000000002))
     assert not compared.identical
     assert "step 1, rank 0" in compared.difference
 
 
-def test_equal_losses_with_another_final_state_are_not_identical(tmp_path: Path) -> None:
+def test_different_final_state_is_detected_despite_equal_losses(tmp_path: Path) -> None:
     compared = compare(two_ranks(tmp_path / "a"), two_ranks(tmp_path / "b", digest="ab"))
     assert compared.difference == "final state of rank 0 differs: w"
 
 
 @pytest.mark.parametrize("missing", ["everything", "digest", "rank", "step"])
-def test_what_is_missing_is_never_identical(tmp_path: Path, missing: str) -> None:
+def test_missing_reports_are_never_identical(tmp_path: Path, missing: str) -> None:
     whole = two_ranks(tmp_path / "a")
     if missing != "everything":
         write(tmp_path / "b", 0, step(0, 1.0), step(1, 2.0), final(2))
@@ -99,21 +99,21 @@ def test_what_is_missing_is_never_identical(tmp_path: Path, missing: str) -> Non
     assert not compare(part, whole).identical
 
 
-def test_the_clock_of_a_recovery_stops_at_the_first_commit_of_a_step_that_not_all_had_reported(
+def test_recovery_time_ends_at_first_commit_of_a_new_step(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, 0, step(4, 10.0), step(5, 10.2), step(5, 10.9, generation=1), step(6, 11.2, generation=1))
     write(tmp_path, 1, step(4, 10.0), step(5, 10.2))
     write(tmp_path, 1, step(5, 11.0, generation=1, worker=2))
-    assert kill_to_next_new_step_s(read_reports(tmp_path), 1, 10.1) is None  # 5 is at its gate
+    assert kill_to_next_new_step_s(read_reports(tmp_path), 1, 10.1) is None  # step 5 is not committed yet
     write(tmp_path, 1, resumed(5, 11.1), step(6, 11.3, generation=1, worker=2))
     reports = read_reports(tmp_path)
-    assert kill_to_next_new_step_s(reports, 1, 10.1) == pytest.approx(1.0)  # 5 was nobody's yet
-    assert kill_to_next_new_step_s(reports, 1, 10.5) == pytest.approx(0.8)  # 5 was everybody's: 6 is new
+    assert kill_to_next_new_step_s(reports, 1, 10.1) == pytest.approx(1.0)  # no rank had reported step 5
+    assert kill_to_next_new_step_s(reports, 1, 10.5) == pytest.approx(0.8)  # all had reported 5, so 6 is new
     assert kill_to_next_new_step_s(reports, 1, 12.0) is None
 
 
-def test_steps_computed_twice_are_counted_and_committed_ones_called_lost(tmp_path: Path) -> None:
+def test_recomputed_and_lost_steps_are_counted(tmp_path: Path) -> None:
     write(tmp_path, 0, step(5, 1.0), step(5, 2.0, generation=1), step(6, 3.0, generation=1))
     once = recomputation(line for lines in read_reports(tmp_path).lines.values() for line in lines)
     assert (once.committed_steps_lost, once.recomputed_steps, once.most_in_a_generation) == (0, 1, 1)

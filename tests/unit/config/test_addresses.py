@@ -1,4 +1,4 @@
-"""Endpoints as people write them, and names that stand for several addresses."""
+"""Parsing endpoints, and resolving names that have several addresses."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, pla
         ("[fd00::7]:0", "fd00::7", 0),
     ],
 )
-def test_an_endpoint_is_read_in_every_usual_form(text: str, host: str, port: int) -> None:
+def test_endpoint_formats_are_parsed(text: str, host: str, port: int) -> None:
     found = parse_endpoint(text)
     assert found == Endpoint(host, port)
     assert parse_endpoint(str(found)) == found
 
 
 @pytest.mark.parametrize("text", ["", ":29400", "a:b", "a:70000", "a b:1", "http://a:1", "a:1:2", "[::1:5"])
-def test_what_is_no_endpoint_says_so(text: str) -> None:
+def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must be HOST:PORT"):
         parse_endpoint(text)
 
 
-def test_join_takes_an_endpoint_or_a_url_that_says_whether_it_is_tls() -> None:
+def test_join_accepts_endpoint_or_url_with_tls_scheme() -> None:
     assert parse_join("node0:1") == (Endpoint("node0", 1), None)
     assert parse_join("http://node0:1") == (Endpoint("node0", 1), False)
     assert parse_join("wss://[::1]:1/agent") == (Endpoint("::1", 1), True)
@@ -55,7 +55,7 @@ def test_join_takes_an_endpoint_or_a_url_that_says_whether_it_is_tls() -> None:
 
 
 def resolves_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
-    """The name `several` stands for these."""
+    """Make the host name `several` resolve to these addresses."""
     real = socket.getaddrinfo
 
     def resolve(host: Any, port: Any, *args: Any, **named: Any) -> Any:
@@ -65,26 +65,26 @@ def resolves_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
 
 
-def test_of_a_name_with_several_addresses_the_local_one_is_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_with_several_addresses_binds_the_local_one(monkeypatch: pytest.MonkeyPatch) -> None:
     resolves_to(monkeypatch, "198.51.100.1", "127.0.0.9")
     with bind("several", 0) as sock:
         assert sock.getsockname()[0] == "127.0.0.9"
     assert own_address("several", "--advertise") == "127.0.0.9"
 
 
-def test_a_name_without_a_local_address_is_one_clear_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_without_local_address_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     resolves_to(monkeypatch, "198.51.100.1", "198.51.100.2")
     said = r"several \(198.51.100.1, 198.51.100.2\): not an address of this machine"
     with pytest.raises(UsageError, match=said):
         bind("several", 0)
-    with pytest.raises(UsageError, match="an outside address of a translating router"):
+    with pytest.raises(UsageError, match="the external address of a NAT router"):
         own_address("several", "--advertise")
 
 
-def test_a_name_that_means_loopback_on_its_own_machine_is_refused_where_others_are_to_come(
+def test_name_resolving_to_loopback_is_rejected_for_multi_node_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As Debian writes a machine's own name into /etc/hosts."""
+    """Debian maps a machine's own name to 127.0.1.1 in /etc/hosts."""
     resolves_to(monkeypatch, "127.0.1.1")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KEEPSTEP_JOB_TOKEN", "a-token-of-the-tests-only")
@@ -92,32 +92,32 @@ def test_a_name_that_means_loopback_on_its_own_machine_is_refused_where_others_a
     where = ("--rdzv-endpoint", "several:29400", "--bind", "several:0")
     assert run(["run", "--nnodes", "2", "--node-rank", "0", *where, "train.py"]) == 2
     said = capsys.readouterr().err
-    assert "several is 127.0.1.1 on this machine" in said and "--bind ADDRESS:PORT" in said
+    assert "several resolves to 127.0.1.1 on this machine" in said and "--bind ADDRESS:PORT" in said
     assert said.count("\n") == 1
 
 
-def test_both_families_are_bound_and_a_port_in_use_is_said() -> None:
+def test_bind_supports_both_families_and_reports_errors() -> None:
     for host in ("127.0.0.1", "::1"):
         with bind(host, 0) as sock, pytest.raises(UsageError, match="is in use: choose another"):
             bind(host, sock.getsockname()[1])
     with pytest.raises(UsageError, match="neither an address nor a name"):
         bind("no-such-host.invalid", 0)
-    with pytest.raises(UsageError, match="is no address that others could reach"):
+    with pytest.raises(UsageError, match="is not an address that other nodes can reach"):
         own_address("0.0.0.0", "--advertise")
 
 
-def test_a_node_joins_only_where_it_reaches_the_agent_beside_the_controller_too() -> None:
+def test_join_requires_a_reachable_embedded_agent() -> None:
     def beside(address: str | None) -> None:
         check_way(Meeting(job="j", local_address="", beside=address), Endpoint("outside", 29400))
 
-    beside(None)  # a controller alone
+    beside(None)  # no embedded agent
     with pytest.raises(NotThere):
         beside("")
     with bind("::1", 0) as sock:
         inside = f"[::1]:{sock.getsockname()[1]}"
         beside(inside)
     with pytest.raises(
-        UsageError, match=r"outside:29400 answers, but .+ with --advertise ADDRESS"
+        UsageError, match=r"outside:29400 responds, but .+ with --advertise ADDRESS"
     ) as refused:
         beside(inside)
     assert f"{inside} (Connection refused)" in str(refused.value)
@@ -125,7 +125,7 @@ def test_a_node_joins_only_where_it_reaches_the_agent_beside_the_controller_too(
 
 @contextlib.contextmanager
 def black_hole(host: str, port: int) -> Iterator[None]:
-    """An address that refuses nobody and never answers: its queue of connections is full."""
+    """Listen with a full backlog, so that connections neither succeed nor are refused."""
     with contextlib.ExitStack() as held, socket.socket() as deaf:
         deaf.bind((host, port))
         deaf.listen(0)
@@ -139,7 +139,7 @@ def black_hole(host: str, port: int) -> Iterator[None]:
                 return
 
 
-def test_an_agent_finds_its_controller_behind_a_name_whose_first_address_is_dead(
+def test_agent_connects_when_first_address_of_name_is_unresponsive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolves_to(monkeypatch, "127.0.0.9", "127.0.0.1")
@@ -160,6 +160,6 @@ def test_an_agent_finds_its_controller_behind_a_name_whose_first_address_is_dead
     play(tmp_path, ScriptedMachine({StopRequested: END}), story)
 
 
-def test_a_node_without_a_name_is_called_by_its_address() -> None:
+def test_default_node_name_derives_from_address() -> None:
     named = [node_name(address) for address in ("10.0.0.7", "::1", "fe80::1%eth0")]
     assert named == ["node-10.0.0.7", "node-1", "node-fe80--1-eth0"]

@@ -1,4 +1,4 @@
-"""What a controller leaves to another node: the same job comes out of it, whatever settings there are."""
+"""The failover state reproduces the job's options on another node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.launcher import failover, successor
 from keepstep.launcher.head import _spec
 from keepstep.ledger.store import Entry, Ledger, restore
 
-# What belongs to a place, or is a secret of it; `job_named`: there it is always named.
+# Options that are specific to a machine, or secret. `job_named` is always true after a failover.
 OF_THE_PLACE = {"run_dir", "bind", "endpoint", "trust", "node", "node_rank", "job_named", "estate"}
 OF_THE_PLACE |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
@@ -68,7 +68,7 @@ def options_of(folder: Path) -> RunOptions:
     )
 
 
-def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path) -> None:
+def test_every_job_option_survives_failover(tmp_path: Path) -> None:
     options = options_of(tmp_path)
     default = choose(
         {},
@@ -101,15 +101,15 @@ def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path
             assert theirs == mine != getattr(default, field.name), field.name
 
 
-def test_a_folder_without_an_estate_is_refused_in_one_line(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="holds no job that this node could go on with"):
+def test_missing_or_invalid_failover_state_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="has no usable failover state"):
         read_estate(tmp_path)
     (tmp_path / ESTATE).write_text('{"kit": 3}')
-    with pytest.raises(UsageError, match="holds no job"):
+    with pytest.raises(UsageError, match="has no usable failover state"):
         read_estate(tmp_path)
 
 
-def test_a_ledger_that_is_made_of_a_copy_is_the_same_ledger(tmp_path: Path) -> None:
+def test_ledger_restored_from_entries_has_the_same_head(tmp_path: Path) -> None:
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
     with Ledger(tmp_path / "one" / "ledger.sqlite") as one:

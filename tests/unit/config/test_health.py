@@ -1,4 +1,4 @@
-"""The settings of health sources: the page's own example is read, every source is built of it, mistakes are named."""
+"""Settings of health sources: the documented example works, and errors name the setting."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.launcher.health_sources import CLASSES, watch_of
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
 
-def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [example] = [
         text for text in re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL) if "[sources" in text
     ]
@@ -43,7 +43,7 @@ def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pyt
         ("[sources.dcgm]\nurl = 'a'", "unknown source dcgm"),
     ],
 )
-def test_a_mistake_in_a_sources_settings_is_one_line(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_source_setting_is_rejected(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "keepstep.toml").write_text(text)
     with pytest.raises(UsageError, match=said):
         choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)

@@ -1,4 +1,4 @@
-"""Settings: argument beats environment beats file beats default, and a wrong value names its source."""
+"""Precedence and validation of settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def resolved(
     return resolve(given or {}, environ or {}, tmp_path)
 
 
-def test_argument_beats_environment_beats_file_beats_default(tmp_path: Path) -> None:
+def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     assert resolved(tmp_path)["spares"] == 0
     (tmp_path / "keepstep.toml").write_text("[run]\nspares = 1\nlog-dir = 'from-file'\n")
     assert resolved(tmp_path)["spares"] == 1
@@ -83,7 +83,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         ("tee", "4", "--tee must be 0, 1, 2 or 3, or pairs such as 0:1,1:3, not '4'"),
         ("redirects", "0:1,2", "--redirects must be 0, 1, 2 or 3, or pairs"),
         ("webhook", "example.org", "--webhook must be an http:// or https:// address, not 'example.org'"),
-        ("webhook", "https://me:pw@example.org", "--webhook must not hold a name or password"),
+        ("webhook", "https://me:pw@example.org", "--webhook must not contain a user name or password"),
         ("metrics_port", "65536", "--metrics-port must be 65535 or less, not 65536"),
         ("log_dir", " ", "--log-dir must name a directory"),
         ("job", "../x", "--job must be 1 to 64 letters"),
@@ -91,15 +91,13 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         ("job", "x" * 65, "--job must be 1 to 64 letters"),
     ],
 )
-def test_a_wrong_value_is_one_line_that_names_the_flag(
-    tmp_path: Path, key: str, text: str, said: str
-) -> None:
+def test_invalid_value_error_names_the_flag(tmp_path: Path, key: str, text: str, said: str) -> None:
     with pytest.raises(UsageError) as caught:
         resolved(tmp_path, {key: text})
     assert str(caught.value).startswith(said) and "\n" not in str(caught.value)
 
 
-def test_a_wrong_value_names_the_variable_or_the_file(tmp_path: Path) -> None:
+def test_invalid_value_error_names_the_variable_or_file(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"^KEEPSTEP_SPARES must be 0 or more, not -1$"):
         resolved(tmp_path, {}, {"KEEPSTEP_SPARES": "-1"})
     (tmp_path / "keepstep.toml").write_text("[run]\nspares = -2\n")
@@ -116,30 +114,30 @@ def test_a_wrong_value_names_the_variable_or_the_file(tmp_path: Path) -> None:
         ("[run]\nspares = [1]\n", "spares must be a whole number"),
     ],
 )
-def test_a_wrong_file_is_one_line(tmp_path: Path, content: str, said: str) -> None:
+def test_invalid_settings_file_gives_one_line_error(tmp_path: Path, content: str, said: str) -> None:
     (tmp_path / "keepstep.toml").write_text(content)
     with pytest.raises(UsageError, match=said) as caught:
         resolved(tmp_path)
     assert "\n" not in str(caught.value)
 
 
-def test_a_file_that_was_named_must_be_there(tmp_path: Path) -> None:
+def test_explicit_settings_file_must_exist(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="there is no configuration file"):
         resolve({}, {"KEEPSTEP_CONFIG": str(tmp_path / "none.toml")}, tmp_path)
 
 
-def test_a_job_started_inside_a_worker_does_not_take_its_name(tmp_path: Path) -> None:
+def test_job_name_is_not_inherited_from_a_worker_environment(tmp_path: Path) -> None:
     assert resolved(tmp_path, {}, {"KEEPSTEP_JOB": "outer", "KEEPSTEP_SLOT": "4"})["job"] is None
 
 
-def test_sizes_and_rank_words_are_understood(tmp_path: Path) -> None:
+def test_sizes_rank_keywords_and_streams_are_parsed(tmp_path: Path) -> None:
     for text, value in (("65536", 65536), ("64KiB", 65536), ("64k", 65536), ("2 MB", 2 << 20)):
         assert resolved(tmp_path, {"record_limit": text})["record_limit"] == value
     assert resolved(tmp_path, {"nproc_per_node": "cpu"})["nproc_per_node"] == len(os.sched_getaffinity(0))
     assert resolved(tmp_path, {"tee": "0:1,2:3"})["tee"] == "0:1,2:3"
 
 
-def test_a_parked_spare_proves_itself_every_hour_unless_something_else_is_asked_for(tmp_path: Path) -> None:
+def test_spare_self_test_defaults_to_hourly(tmp_path: Path) -> None:
     (tmp_path / "t.py").write_text("")
     chosen = options.choose(
         {}, script=str(tmp_path / "t.py"), args=(), launch="script", both=False, environ={}, directory=tmp_path
@@ -147,7 +145,7 @@ def test_a_parked_spare_proves_itself_every_hour_unless_something_else_is_asked_
     assert launch._machine_config(chosen).spare_check_s == 3600
 
 
-def test_a_firewall_and_a_slow_network_have_their_settings(tmp_path: Path) -> None:
+def test_peer_port_and_record_ack_reach_the_options(tmp_path: Path) -> None:
     (tmp_path / "t.py").write_text("")
     given = {"peer_port": "29401", "record_ack": "1.5"}
     chosen = options.choose(

@@ -1,4 +1,4 @@
-"""The terminal never holds up the job, whatever happens to its reader."""
+"""Console output never blocks the job, whatever its reader does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def opened(path: Path) -> TextIO:
     return path.open("w", encoding="utf-8")
 
 
-def test_lines_go_where_they_belong_in_order(tmp_path: Path) -> None:
+def test_lines_go_to_the_right_stream_in_order(tmp_path: Path) -> None:
     with opened(tmp_path / "out") as out, opened(tmp_path / "err") as err:
         terminal = Terminal(out=out, err=err)
         terminal.say("one\ntwo")
@@ -33,20 +33,20 @@ def test_lines_go_where_they_belong_in_order(tmp_path: Path) -> None:
     assert (tmp_path / "err").read_text() == "keepstep: error: bad\nits stderr\n"
 
 
-def test_what_is_logged_goes_the_same_way_until_the_terminal_is_closed(tmp_path: Path) -> None:
+def test_log_warnings_are_printed_until_close(tmp_path: Path) -> None:
     log = logging.getLogger("keepstep.agent.of_a_test")
     with opened(tmp_path / "out") as out, opened(tmp_path / "err") as err:
         terminal = Terminal(out=out, err=err)
-        log.info("nothing for people")
+        log.info("below the warning level")
         log.warning("took over %s", 3)
         log.error("the disk is full")
         terminal.close()
-        log.error("nobody's")
+        log.error("after close")
     assert (tmp_path / "out").read_text() == "keepstep: warning: took over 3\n"
     assert (tmp_path / "err").read_text() == "keepstep: error: the disk is full\n"
 
 
-def test_a_reader_that_does_not_read_never_blocks_the_writer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_reader_does_not_block_the_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "MAX_WAITING_LINES", 100)
     monkeypatch.setattr(console, "CLOSE_TIMEOUT_S", 0.2)
     read, write = os.pipe()
@@ -60,18 +60,18 @@ def test_a_reader_that_does_not_read_never_blocks_the_writer(monkeypatch: pytest
         os.close(read)
 
 
-def test_a_reader_that_has_gone_ends_nothing() -> None:
+def test_closed_pipe_is_tolerated() -> None:
     read, write = os.pipe()
     os.close(read)
     with os.fdopen(write, "w") as out:
         terminal = Terminal(out=out, err=out)
         for _ in range(10):
-            terminal.line("nobody hears this")
+            terminal.line("discarded")
         terminal.close()
         assert not terminal._thread.is_alive()
 
 
-def test_dropped_lines_are_counted_aloud(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dropped_lines_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "MAX_WAITING_LINES", 50)
     with opened(tmp_path / "out") as out:
         terminal = Terminal(out=out, err=out)
@@ -84,7 +84,7 @@ def test_dropped_lines_are_counted_aloud(tmp_path: Path, monkeypatch: pytest.Mon
     assert "lines of output were not shown" in text and text.rstrip().endswith(("last", "files)"))
 
 
-def test_text_that_the_terminal_cannot_show_is_escaped(tmp_path: Path) -> None:
+def test_unencodable_text_is_escaped(tmp_path: Path) -> None:
     with (tmp_path / "out").open("w", encoding="ascii") as out:
         terminal = Terminal(out=out, err=out)
         terminal.line("caf\u00e9 \udcff")
@@ -101,7 +101,7 @@ def test_progress_is_shown_when_it_changes(tmp_path: Path, monkeypatch: pytest.M
     assert (tmp_path / "out").read_text() == "keepstep: step 5\n"
 
 
-def test_a_terminal_shows_the_live_table_below_the_lines() -> None:
+def test_terminal_shows_the_live_table_below_the_lines() -> None:
     from rich.text import Text
 
     leader, follower = os.openpty()

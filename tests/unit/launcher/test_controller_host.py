@@ -1,4 +1,4 @@
-"""A controller in a process of its own outlives the agent that started it: the next agent of that node looks after it."""
+"""A restarted agent adopts the controller process that its predecessor started."""
 
 from __future__ import annotations
 
@@ -16,10 +16,8 @@ from keepstep.ledger.rundir import RunDirectory, write_private
 
 
 @pytest.mark.parametrize(("folder", "ended"), [("controller-2-n", True), ("controller-2-other-n", False)])
-def test_a_controller_that_an_earlier_agent_started_ends_with_this_node(
-    tmp_path: Path, folder: str, ended: bool
-) -> None:
-    """After a restart of its agent, Ctrl-C on all nodes left it behind."""
+def test_adopted_controller_stops_with_its_node(tmp_path: Path, folder: str, ended: bool) -> None:
+    """Regression: after an agent restart, Ctrl-C on all nodes left the controller running."""
     place = RunDirectory(tmp_path / folder)
     place.make()
     asleep = [sys.executable, "-c", "import time; time.sleep(60)", str(place)]

@@ -8,7 +8,7 @@ from keepstep.tools.prove.record import RunRecord
 
 
 def read_record(run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> RunRecord:
-    """The record of a run that has ended."""
+    """Read the record of a finished run."""
     record = RunRecord(run_dir, ignored=ignored)
     record.poll()
     return record

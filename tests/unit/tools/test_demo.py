@@ -1,4 +1,4 @@
-"""The demo's own judgement: what it plans from a seed, what it calls identical, what it shows and refuses."""
+"""The demo's fault plan, comparison, display and input validation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from keepstep.tools.local_job import Harm, JobFailed
 
 
 def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
-    """Ten steps of two ranks, one step a second; after `kill_after` rank 1 is played by worker 2."""
+    """Return ten one-second steps of two ranks. After step `kill_after`, worker 2 runs rank 1."""
     found = Reports()
     for step in range(10):
         struck = kill_after is not None and step > kill_after
@@ -49,14 +49,14 @@ HARM = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
 INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "steps_recomputed": 1}
 
 
-def test_a_seed_repeats_the_choice_of_rank_and_moment() -> None:
+def test_fault_plan_is_reproducible_by_seed() -> None:
     assert demo.Plan.draw(7, 80) == demo.Plan.draw(7, 80)
     plans = [demo.Plan.draw(seed, 80) for seed in range(200)]
     assert {plan.rank for plan in plans} == set(range(demo.RANKS))
     assert all(80 // 3 <= plan.step < 2 * 80 // 3 and 0 <= plan.fraction < 1 for plan in plans)
 
 
-def test_equal_runs_are_judged_identical_with_the_incidents_costs() -> None:
+def test_equal_runs_are_identical_and_report_incident_costs() -> None:
     outcome = demo.judge(reports(), reports(kill_after=4), HARM, INCIDENT)
     assert outcome.as_json() == {
         "identical": True,
@@ -68,12 +68,12 @@ def test_equal_runs_are_judged_identical_with_the_incidents_costs() -> None:
     }
 
 
-def test_another_final_state_is_not_identical() -> None:
+def test_different_final_state_is_not_identical() -> None:
     assert not demo.judge(reports(), reports(kill_after=4, digest="ab"), HARM, INCIDENT).identical
 
 
 @pytest.mark.parametrize(("digest", "lost", "code"), [("aa", 0, 0), ("ab", 0, 1), ("aa", 1, 1)])
-def test_the_exit_code_is_0_only_when_equal_and_nothing_was_lost(
+def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, digest: str, lost: int, code: int
 ) -> None:
     incident = {**INCIDENT, "steps_lost": lost}
@@ -87,24 +87,22 @@ def test_the_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     assert len(list(tmp_path.glob("*/loss.png"))) == 1
 
 
-def test_a_run_too_short_for_a_kill_is_refused_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_too_few_steps_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["demo", "--steps", "3"]) == 2
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_without_a_checkout_it_says_where_the_examples_are(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_example_suggests_reinstalling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keepstep, "__file__", str(tmp_path / "site-packages" / "keepstep" / "__init__.py"))
     with pytest.raises(UsageError, match="reinstall Keepstep"):
         demo.find_example("gpt.py")
 
 
-def test_two_demos_of_one_second_do_not_share_a_folder(tmp_path: Path) -> None:
+def test_demos_in_the_same_second_get_separate_folders(tmp_path: Path) -> None:
     assert demo.new_folder(tmp_path) != demo.new_folder(tmp_path)
 
 
-def test_a_job_may_be_slow_but_not_stand_still(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(demo.time, "monotonic", lambda: now_s)
     words = ["keepstep: running: step 1, generation 0, 1 spare"]
@@ -125,7 +123,7 @@ def test_a_job_may_be_slow_but_not_stand_still(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_the_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
+def test_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=terminal, width=120, height=40)
     struck = reports(kill_after=4)
@@ -142,14 +140,14 @@ def test_the_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
     assert ("taken over from worker 1" in text) is terminal
 
 
-def test_a_trend_goes_from_the_lowest_bar_to_the_highest() -> None:
+def test_trend_spans_lowest_to_highest_bar() -> None:
     assert trend([]) == ""
     assert trend([1.0, 1.0]) == "▁▁"
     assert trend([3.0, 2.0, 1.0])[0] == "█"
     assert trend([3.0, 2.0, 1.0])[-1] == "▁"
 
 
-def test_the_chart_is_a_png_of_some_size(tmp_path: Path) -> None:
+def test_chart_is_a_nonempty_png(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "loss.png"
     draw_twin_runs(
         path,

@@ -1,4 +1,4 @@
-"""Each check of `keepstep doctor`, on its failing side, with real trouble: full memory, taken ports, missing pieces."""
+"""The checks of `keepstep doctor`, under real faults such as full memory and ports in use."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from keepstep.wire.auth import read_token
 from tests.unit.controller import scripted
 
 ROOT = Path(__file__).resolve().parents[3]
-UNWRITABLE = Path("/proc/keepstep")  # not even root can make it
+UNWRITABLE = Path("/proc/keepstep")  # not even root can create it
 
 
 def by_name(checks: Iterator[Check]) -> dict[str, Check]:
     return {check.name: check for check in checks}
 
 
-def test_a_healthy_machine_has_no_failed_check(tmp_path: Path) -> None:
+def test_healthy_machine_has_no_failed_check(tmp_path: Path) -> None:
     found = [
         *host.versions(),
         host.process_watching(),
@@ -61,18 +61,18 @@ def tmpfs(folder: Path, size: str) -> Iterator[Path]:
         subprocess.run(["umount", str(folder)], check=True)
 
 
-def test_shared_memory_that_is_too_small_for_the_workers_is_told_with_both_sizes(tmp_path: Path) -> None:
+def test_insufficient_shared_memory_reports_both_sizes(tmp_path: Path) -> None:
     with tmpfs(tmp_path, "1m") as small:
         failed = host.shared_memory(8, 4 << 20, small)
         tight = host.shared_memory(2, 4 << 20, small)
     assert failed.outcome == "failed"
-    assert "1.05 MB free of 1.05 MB, 8 workers take 2.1 MB to 168 MB" in failed.found
+    assert "1.05 MB free of 1.05 MB, 8 workers need 2.1 MB to 168 MB" in failed.found
     assert "--shm-size" in failed.cure
     assert tight.outcome == "warning"
     assert host.shared_memory(1, 1, UNWRITABLE).outcome == "failed"
 
 
-def test_a_port_in_use_fails_when_it_was_asked_for_and_warns_otherwise() -> None:
+def test_port_in_use_fails_if_requested_and_warns_otherwise() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         asked = by_name(host.ports([port], asked=True))
@@ -82,20 +82,20 @@ def test_a_port_in_use_fails_when_it_was_asked_for_and_warns_otherwise() -> None
     assert by_name(host.ports([port], asked=True))[f"port {port}"].outcome == "ok"
 
 
-def test_a_run_directory_that_cannot_be_written_fails() -> None:
+def test_run_directory_that_cannot_be_written_fails() -> None:
     (check,) = host.run_directory(UNWRITABLE / "runs")
     assert check.outcome == "failed"
     assert "/proc cannot be written" in check.found
 
 
-def test_a_full_disk_fails_and_a_slow_one_is_measured(tmp_path: Path) -> None:
+def test_full_disk_fails_and_fsync_is_measured(tmp_path: Path) -> None:
     with tmpfs(tmp_path, "1m") as small:
         found = by_name(host.run_directory(small / "runs"))
     assert found["disk"].outcome == "failed"
     assert "fsync takes" in found["ledger's disk"].found
 
 
-def test_too_few_open_files_for_so_many_ranks_fail() -> None:
+def test_low_open_file_limit_fails_for_many_ranks() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
     try:
@@ -109,18 +109,18 @@ def test_too_few_open_files_for_so_many_ranks_fail() -> None:
     assert "ulimit -n" in many.cure
 
 
-def test_a_place_without_sockets_fails() -> None:
+def test_unwritable_socket_directory_fails() -> None:
     assert host.sockets(UNWRITABLE).outcome == "failed"
 
 
-def test_a_missing_py_spy_is_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_py_spy_is_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     check = host.stacks()
     assert (check.outcome, check.found) == ("warning", "not installed")
 
 
-def test_a_gpu_whose_state_cannot_be_read_is_no_silence(tmp_path: Path) -> None:
+def test_unreadable_gpu_is_reported(tmp_path: Path) -> None:
     (tmp_path / "nvidia0").touch()
     (tmp_path / "nvidiactl").touch()
     checks = list(host.gpus(tmp_path))
@@ -141,7 +141,7 @@ def clock(node: str, ahead_s: float | None, error_s: float = 0.001, detail: str 
     return {"node": node, "ahead_s": ahead_s, "error_s": error_s, "detail": detail}
 
 
-def test_links_that_are_broken_slow_or_slower_than_the_others_stand_out() -> None:
+def test_broken_and_slow_links_are_reported() -> None:
     nodes = list("abcde")
     links = [
         link("a", "b", 10e9),
@@ -161,7 +161,7 @@ def test_links_that_are_broken_slow_or_slower_than_the_others_stand_out() -> Non
     assert "firewall" in found["d to e"].cure
 
 
-def test_a_clock_is_wrong_only_beyond_the_error_of_its_measurement() -> None:
+def test_clock_offset_warns_only_beyond_measurement_error() -> None:
     clocks = [clock("a", 0.25, 0.2), clock("b", -0.5, 0.01), clock("c", None, detail="no answer in 2 s")]
     found = by_name(judge_network({"nodes": ["a", "b", "c"], "clocks": clocks, "links": []}))
     assert "clock of a" not in found
@@ -170,7 +170,7 @@ def test_a_clock_is_wrong_only_beyond_the_error_of_its_measurement() -> None:
     assert found["clock of c"].outcome == "warning"
 
 
-def test_a_controller_that_is_not_there_is_one_failed_line() -> None:
+def test_unreachable_controller_gives_one_failed_check() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         (check,) = Controller(Endpoint("127.0.0.1", bound.getsockname()[1]), "x" * 32, None).checks()
@@ -178,10 +178,10 @@ def test_a_controller_that_is_not_there_is_one_failed_line() -> None:
     assert "refused" in check.found.lower()
 
 
-def test_a_token_that_may_only_read_costs_the_measurement_and_is_no_fault_of_the_controller(
+def test_read_only_token_skips_network_measurement_with_warning(
     tmp_path: Path,
 ) -> None:
-    """It was said to have "stopped answering"."""
+    """Regression: this was reported as a controller that had stopped responding."""
     found: list[Check] = []
 
     async def story(job: scripted.Job, running: asyncio.Task[int]) -> None:
@@ -202,7 +202,7 @@ import sys
 if "keepstep.trainer.torch_compat" in sys.orig_argv:
     {what}
 """
-# PyTorch's import alone takes longer than the command waits for it where many import it at once.
+# On a busy machine, importing PyTorch can exceed the command's time limit, so raise it.
 PATIENT = """
 import sys
 from keepstep.cli import main
@@ -217,7 +217,7 @@ WITHOUT = {
 
 
 def doctor(folder: Path, *arguments: str, without: str = "") -> tuple[int, Any, str]:
-    """Exit code, what it printed as JSON, and what it complained of."""
+    """Run `keepstep doctor --json`, and return its exit code, parsed output and stderr."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = ["-m", "keepstep"]
     if without:
@@ -235,7 +235,7 @@ def outcomes(answer: Any) -> dict[str, dict[str, str]]:
     return {check["name"]: check for check in answer["checks"]}
 
 
-def test_the_command_ends_within_its_time_and_tells_all_as_json(tmp_path: Path) -> None:
+def test_command_finishes_in_time_and_prints_json(tmp_path: Path) -> None:
     started_s = time.monotonic()
     code, answer, complaint = doctor(tmp_path)
     assert time.monotonic() - started_s < 30, "20 s, on a machine that is not busy with tests"
@@ -248,7 +248,7 @@ def test_the_command_ends_within_its_time_and_tells_all_as_json(tmp_path: Path) 
     assert not list(tmp_path.iterdir())
 
 
-def test_another_pytorch_is_a_warning_with_the_one_to_take(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = {"torch": "2.15.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
     answer["supported_releases"] = torch_compat.SUPPORTED_RELEASES
     assert next(pytorch._judge(answer | {"torch": "2.11.0"})).outcome == "ok"
@@ -262,22 +262,22 @@ def test_another_pytorch_is_a_warning_with_the_one_to_take(monkeypatch: pytest.M
     )
 
 
-def test_a_pytorch_that_lacks_a_piece_is_told_by_the_piece_s_name(tmp_path: Path) -> None:
+def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="a piece")
     assert code == 1
-    check = outcomes(answer)["torch's own pieces"]
+    check = outcomes(answer)["torch internals"]
     assert check["outcome"] == "failed"
     assert "torch.nn.parallel.DistributedDataParallel._update_process_group is missing" in check["found"]
     assert "unprotected" in check["cure"]
 
 
-def test_no_pytorch_at_all_is_told(tmp_path: Path) -> None:
+def test_missing_pytorch_fails(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="torch")
     assert code == 1
     assert outcomes(answer)["torch"]["outcome"] == "failed"
 
 
-def test_a_command_line_that_means_nothing_is_one_line(tmp_path: Path) -> None:
+def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
     code, _, complaint = doctor(tmp_path, "--join", "127.0.0.1:1")
     assert code == 2
     assert "--token-file" in complaint

@@ -1,4 +1,4 @@
-"""`keepstep doctor --gpu` without a GPU, and its verdicts on failures that the CUDA stub cannot produce."""
+"""`keepstep doctor --gpu` without a GPU, and its results for failures that the CUDA stub cannot produce."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KILL = gpu_results.Trial(
 
 
 def reports(changed: str = "", since: int = 0) -> Reports:
-    """Six steps of three ranks. The value `changed` differs on the last rank from step `since`."""
+    """Return six steps of three ranks. The value `changed` differs on the last rank from step `since`."""
 
     def line(rank: int, step: int) -> Line:
         values = {

@@ -1,4 +1,4 @@
-"""`keepstep guarantee` on real ledger files: merged, verified by the one file that customers run, corrected, signed."""
+"""`keepstep guarantee` on real ledger files: reports, verification, corrections and signatures."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.unit.ledger.test_store import tamper
 
 
 def written(job: Job, place: Path, **options: Any) -> Path:
-    """The run directory of a job that the shipped machine went through."""
+    """Write a job's ledger entries to a new run directory and return it."""
     place.mkdir(parents=True)
     with Ledger(place / "ledger.sqlite", **options) as ledger:
         for action in job.past:
@@ -45,20 +45,20 @@ def written(job: Job, place: Path, **options: Any) -> Path:
 
 
 def every(seconds: int, since: str = "2026-03-01") -> dict[str, Any]:
-    """An option of `written`: an entry each so many seconds."""
+    """Return `Ledger` options with a clock that advances by `seconds` per entry."""
     times = itertools.count(int(datetime.fromisoformat(since).replace(tzinfo=UTC).timestamp()), seconds)
     return {"clock_ns": lambda: next(times) * 10**9}
 
 
 def ended(place: Path) -> Path:
-    """An orderly end, an hour after the job of `every` began."""
+    """Append a clean end, one hour after the default start time."""
     with Ledger(place / "ledger.sqlite", **every(60, "2026-03-01T01:00")) as ledger:
         ledger.append("end", {"exit_code": 0, "reason": "", "steps": 50})
     return place
 
 
 def lost_node(place: Path, seconds: int, since: str = "2026-03-01") -> Path:
-    """A job on two nodes; one of them is gone for two of nine entries, and its rank is rebuilt meanwhile."""
+    """Write a two-node job. One node is lost for two of nine entries, and its rank is rebuilt meanwhile."""
     victim = {"worker": 1, "rank": 1, "node": "n1", "cause": "node", "step": 1}
     lost = {"number": 1, "cause": "node", "reason": "n1 is lost", "victims": [victim]}
     price = {"resolution": "rebuilt", "total_s": 1.5, "steps_lost": 0, "steps_recomputed": 1}
@@ -91,7 +91,7 @@ def told(capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0) 
     return captured.out if code == 0 else captured.err
 
 
-def test_ledgers_of_several_clusters_make_one_report_and_copies_count_once(
+def test_report_merges_clusters_and_counts_copies_once(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shutil.copytree(runs / "east" / "a", runs / "west" / "copy of a")
@@ -99,7 +99,7 @@ def test_ledgers_of_several_clusters_make_one_report_and_copies_count_once(
     total = found["total"]
     assert (total["failures"], total["resolved"], total["supported_failures"]) == (3, 1, 2)
     assert len(found["ledgers"]) == found["jobs"]["all"] == 3
-    for one in found["incidents"]:  # the evidence stands where the report says
+    for one in found["incidents"]:  # the cited entries contain the evidence
         with LedgerReader(Path(found["ledgers"][one["ledger"]]["path"])) as reader:
             entries = {entry.sequence: entry for entry in reader.entries()}
         assert any(entries[n].value().get("reason") == one["reason"] for n in one["entries"])
@@ -111,11 +111,11 @@ def test_ledgers_of_several_clusters_make_one_report_and_copies_count_once(
     assert found["years"][0]["from"] == "2025-07-01" and all(year["met"] for year in found["years"])
 
 
-def test_markdown_and_page_say_the_same(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_markdown_and_html_agree(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text, page = told(capsys, "report", runs, "--md"), told(capsys, "report", runs, "--html")
     assert text == told(capsys, "report", runs)
     assert "| all failures | 3 | 1 | 33.33% |" in text
-    assert "| those of supported kinds | 2 | 1 | 50% |" in text
+    assert "| supported failures | 2 | 1 | 50% |" in text
     assert "missed so far" in text and "nodes online | 100%" in text
 
     class Cells(HTMLParser):
@@ -135,9 +135,7 @@ def test_markdown_and_page_say_the_same(runs: Path, capsys: pytest.CaptureFixtur
     assert "50%" in cells.words and "script" not in cells.tags and "link" not in cells.tags
 
 
-def test_the_page_names_what_is_due_and_shows_the_evidence(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_report_shows_credit_and_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     days = iter(range(0, 10**6, 2))
     clock: dict[str, Any] = {"clock_ns": lambda: next(days) * 86_400 * 10**9}
     place = written(same_failure(-9), tmp_path / "run", **clock)
@@ -151,7 +149,7 @@ def test_the_page_names_what_is_due_and_shows_the_evidence(
     assert "rank 1 alone was outside the collective" in text and "evidence/incident-1/here" in text
 
 
-def test_what_failures_cost_stands_in_the_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_shows_cost_of_failures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ended(written(rolled_back(), tmp_path / "runs" / "rolled back", **every(60)))
     lost_node(tmp_path / "runs" / "lost node", 60)
     found = json.loads(told(capsys, "report", tmp_path / "runs", "--json"))
@@ -171,13 +169,13 @@ def test_what_failures_cost_stands_in_the_report(tmp_path: Path, capsys: pytest.
     text = told(capsys, "report", tmp_path / "runs")
     for row in (
         "| steps lost | 40 at most |",
-        "| steps begun again | 2 |",
+        "| steps retried | 2 |",
         f"| time in which no rank trained | {found['stalled_s']:.1f} s of ",
         f"| GPU-hours wasted | {found['wasted_gpu_s'] / 3600:.2f} at most |",
         "| host | 2 | rebuilt from a replica | 1 |",
         "|  |  | rollback | 1 |",
-        f"| {back['stalled_s']:.2f} s, at most 40 steps lost, 1 begun again |",
-        "| 1.50 s, 0 steps lost, 1 begun again |",
+        f"| {back['stalled_s']:.2f} s, at most 40 steps lost, 1 retried |",
+        "| 1.50 s, 0 steps lost, 1 retried |",
     ):
         assert row in text
     alone = told(capsys, "report", tmp_path / "runs" / "lost node")
@@ -185,10 +183,10 @@ def test_what_failures_cost_stands_in_the_report(tmp_path: Path, capsys: pytest.
 
 
 @pytest.mark.parametrize("make", [script_failed, rolled_back, training])
-def test_training_that_was_lost_is_not_hidden_by_nodes_that_were_online(
+def test_lost_training_is_reported_despite_full_node_uptime(
     make: Callable[[], Job], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also when the ledger just stops, and nobody knows at which step."""
+    """This includes a ledger that stops abruptly at an unknown step."""
     place = written(make(), tmp_path / "run", **every(60))
     if make is rolled_back:
         ended(place)
@@ -201,13 +199,11 @@ def test_training_that_was_lost_is_not_hidden_by_nodes_that_were_online(
     kept = 1 - wasted_s / (entries[-1].time_s - entries[0].time_s)
     text = told(capsys, "report", place)
     assert "| nodes online | 100% |" in text and 0 < kept < 0.97
-    assert f"| GPU time that no failure cost | at least {percent(kept)} |" in text
-    assert ("all of 1 job whose ledger just stops" in text) is (make is training)
+    assert f"| GPU time not lost to failures | at least {percent(kept)} |" in text
+    assert ("all steps of 1 job whose ledger stops abruptly" in text) is (make is training)
 
 
-def test_a_day_to_begin_with_leaves_out_what_failed_before(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_from_date_excludes_earlier_failures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lost_node(tmp_path / "a", 60, "2026-03-01")
     lost_node(tmp_path / "b", 60, "2026-03-11")
     for since, count in (("2026-03-01", 2), ("2026-03-11", 1), ("2026-03-11T00:05", 0)):
@@ -215,9 +211,7 @@ def test_a_day_to_begin_with_leaves_out_what_failed_before(
         assert (found["total"]["failures"], len(found["incidents"])) == (count, count)
 
 
-def test_the_verdict_is_that_of_the_contract_years(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_summary_covers_only_contract_years(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     written(same_failure(-9), tmp_path / "early", **every(60, "2024-01-01"))
     lost_node(tmp_path / "later", 60, "2025-06-01")
 
@@ -226,7 +220,7 @@ def test_the_verdict_is_that_of_the_contract_years(
 
     assert verdict("2100-01-01").startswith("**No contract year has begun")
     assert "the first one begins on 2100-01-01" in verdict("2100-01-01")
-    # What failed before the contract is in none of its years.
+    # Failures before the contract start belong to no contract year.
     whole = verdict("2025-01-01", "--to", "2025-12-31")
     assert whole == "**100%: 1 of 1 failure cost no progress (target 90%, met so far).**"
     assert "(target 90%, met)" in verdict("2025-01-01", "--to", "2026-01-01")
@@ -247,7 +241,9 @@ def test_credit_is_due_only_when_a_year_is_over(tmp_path: Path, capsys: pytest.C
         assert word in told(capsys, "report", place, *terms)
 
 
-def test_only_the_time_asked_for_counts(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_respects_period_and_rejects_bad_options(
+    runs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     found = json.loads(told(capsys, "report", runs, "--to", "2020-01-01", "--json"))
     assert found["total"]["failures"] == 0 and found["total"]["rate_of_all"] is None
     for wrong in (["--from", "soon"], ["--target", "110"], ["--from", "2030-01-01"], ["--json", "--html"]):
@@ -255,27 +251,25 @@ def test_only_the_time_asked_for_counts(runs: Path, capsys: pytest.CaptureFixtur
     assert "no ledger" in told(capsys, "report", runs / "nowhere", code=2)
 
 
-def test_no_figure_is_made_of_a_ledger_that_was_altered(
-    runs: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_altered_ledger_produces_no_report(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tamper(runs / "east" / "a" / "ledger.sqlite", "UPDATE entries SET body = '{}' WHERE sequence = 9")
     assert "entry 9 (note) was altered" in told(capsys, "report", runs, code=1)
 
 
-def test_two_ledgers_that_part_are_not_merged(
+def test_diverging_ledger_copies_are_rejected(
     runs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shutil.copytree(runs / "east" / "a", runs / "other")
     for number, name in enumerate(("other", "east/a")):
         with Ledger(runs / name / "ledger.sqlite") as ledger:
             ledger.append("note", {"number": number})
-    assert "go on differently" in told(capsys, "report", runs, code=1)
+    assert "start as the same ledger but diverge" in told(capsys, "report", runs, code=1)
 
 
-def test_a_controller_that_another_node_replaced_leaves_a_ledger_that_parts(
+def test_ledgers_diverging_at_failover_use_the_newer_term(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It had written an incident that no deputy had confirmed, and the whole report was refused."""
+    """Regression: an entry that no follower had acknowledged caused the whole report to be rejected."""
     before = json.loads(told(capsys, "report", runs, "--json"))
     heir = runs / "east" / "a" / "controller-2-node1"
     heir.mkdir()
@@ -294,7 +288,7 @@ def test_a_controller_that_another_node_replaced_leaves_a_ledger_that_parts(
 
 
 def alone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProcess[str]:
-    """The reader as a customer runs it: one file, somewhere else, without anything that is installed."""
+    """Run a copy of verify_ledger.py as a customer would, without any installed package."""
     copy = tmp_path / "elsewhere" / "check.py"
     copy.parent.mkdir(exist_ok=True)
     shutil.copy(verify_ledger.__file__, copy)
@@ -324,7 +318,7 @@ def alone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProc
         ),
     ],
 )
-def test_the_file_alone_names_the_first_wrong_entry(
+def test_standalone_verifier_names_first_bad_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], statement: str, flaw: str
 ) -> None:
     place = written(killed_and_rebuilt(), tmp_path / "run")
@@ -333,13 +327,11 @@ def test_the_file_alone_names_the_first_wrong_entry(
     assert (done.returncode, done.stderr) == (int(bool(flaw)), "")
     assert done.stdout.startswith(flaw) if flaw else "the chain holds" in done.stdout
     assert flaw in told(capsys, "verify", place, code=int(bool(flaw)))
-    with LedgerReader(place / "ledger.sqlite") as reader:  # of which a figure would be made
+    with LedgerReader(place / "ledger.sqlite") as reader:  # the reader that reports use
         assert (reader.verify().flaw or "").startswith(flaw)
 
 
-def test_a_file_that_is_no_ledger_any_more_is_one_line(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_damaged_ledger_gives_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place = written(killed_and_rebuilt(), tmp_path / "run")
     tamper(place / "ledger.sqlite", "DROP TABLE head")
     done = alone(tmp_path, place / "ledger.sqlite")
@@ -347,8 +339,8 @@ def test_a_file_that_is_no_ledger_any_more_is_one_line(
     assert "is damaged: no such table: head" in told(capsys, "verify", place, code=1)
 
 
-def test_the_file_alone_reads_what_a_killed_controller_left_on_a_read_only_disk(tmp_path: Path) -> None:
-    """One whose last words were never folded into the file is refused, not read without its end."""
+def test_standalone_verifier_reads_from_a_read_only_disk(tmp_path: Path) -> None:
+    """A ledger with an uncheckpointed WAL is rejected rather than read without its last entries."""
     with Ledger(tmp_path / "ledger.sqlite") as ledger:
         ledger.append("job", {"job": "a"})
         ledger._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -368,9 +360,7 @@ def test_the_file_alone_reads_what_a_killed_controller_left_on_a_read_only_disk(
                 LedgerReader(disk / "not folded" / "ledger.sqlite")
 
 
-def test_a_chain_that_was_written_anew_lacks_the_head_that_was_printed(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_rewritten_chain_lacks_the_printed_head(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     honest = written(killed_and_rebuilt(), tmp_path / "run")
     forged = written(killed_and_rebuilt(), tmp_path / "forged")
     with LedgerReader(honest / "ledger.sqlite") as reader:
@@ -381,7 +371,7 @@ def test_a_chain_that_was_written_anew_lacks_the_head_that_was_printed(
     assert "rewritten" in told(capsys, "verify", forged, "--head", heads[0], code=1)
 
 
-def test_the_reader_stays_short_enough_to_be_read() -> None:
+def test_standalone_verifier_is_short_enough_to_audit() -> None:
     lines = Path(verify_ledger.__file__).read_text().splitlines()
     assert len([line for line in lines if line.strip()]) <= 65
 
@@ -389,11 +379,11 @@ def test_the_reader_stays_short_enough_to_be_read() -> None:
 # ---- corrections ----------------------------------------------------------------------------------
 
 
-def test_a_correction_is_a_new_entry_with_its_author(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_correction_is_appended_with_its_author(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place = runs / "east" / "a"
     why = ["--by", "ops", "--because", "the loss jumped"]
     assert "corrects incident 1" in told(capsys, "correct", place, 1, "--not-resolved", *why)
-    assert "the chain holds" in told(capsys, "verify", place)
+    assert "hash chain verified" in told(capsys, "verify", place)
     found = json.loads(told(capsys, "report", place, "--json"))
     assert found["total"]["resolved"] == 0 and found["incidents"][0]["corrections"][0]["by"] == "ops"
     assert "corrected by ops: the loss jumped" in told(capsys, "report", place)
@@ -405,7 +395,7 @@ def test_a_correction_is_a_new_entry_with_its_author(runs: Path, capsys: pytest.
 # ---- heads ----------------------------------------------------------------------------------------
 
 
-def test_the_head_is_told_at_intervals(tmp_path: Path) -> None:
+def test_head_is_recorded_periodically(tmp_path: Path) -> None:
     notes: list[dict[str, Any]] = []
     lines: list[str] = []
 
@@ -424,7 +414,7 @@ def test_the_head_is_told_at_intervals(tmp_path: Path) -> None:
     assert lines[0] == f"ledger: 1 entries, head {entry.hash}"
 
 
-def test_signed_heads_are_checked_with_the_public_key_alone(
+def test_signed_heads_are_verified_with_the_public_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("cryptography", reason="pip install cryptography")
@@ -447,7 +437,7 @@ def test_signed_heads_are_checked_with_the_public_key_alone(
         Heads(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
     assert f"vouches for entries 1 to {last}" in told(capsys, "verify", place, "--public-key", public[0])
     assert "not of this key" in told(capsys, "verify", place, "--public-key", public[1], code=1)
-    # Whoever writes the chain anew can copy a signature, but it vouches for another hash.
+    # A forger can copy a signature into a rewritten chain, but it signs a different hash.
     with LedgerReader(place / "ledger.sqlite") as reader:
         copied = reader.entries()[-1].value()
     forged = written(killed_and_rebuilt(), tmp_path / "forged")

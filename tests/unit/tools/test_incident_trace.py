@@ -1,4 +1,4 @@
-"""An incident as a timeline: the ledger's times to the nanosecond, and a file that keeps the format's rules."""
+"""Incident traces match the ledger's times and follow the Trace Event Format."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
 
 def killed() -> Job:
-    """Rank 1 of three dies; worker 3 gets its state from both others."""
+    """Return a job in which rank 1 of three dies, and worker 3 receives its state from both survivors."""
     job = training()
     job.die(1, step=7, published=6, first_evidence_s=job.now_s - 0.004)
     job.let_time_pass(0.02)
@@ -37,7 +37,7 @@ def told(job: Job, **more: Any) -> dict[str, Any]:
 
 
 def spans(events: list[dict[str, Any]]) -> dict[str, list[tuple[str, int, int]]]:
-    """(name, start, end) in nanoseconds, by the row's name, in the file's order."""
+    """Return (name, start, end) in nanoseconds by row name, in file order."""
     names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
     rows: dict[str, list[tuple[str, int, int]]] = {name: [] for name in names.values()}
     for event in events:
@@ -48,7 +48,7 @@ def spans(events: list[dict[str, Any]]) -> dict[str, list[tuple[str, int, int]]]
 
 
 def check_format(file: Mapping[str, Any]) -> None:
-    """What the format asks of complete events and of flows; a viewer drops or misplaces what breaks it."""
+    """Check the format's rules for complete and flow events. Viewers drop or misplace invalid events."""
     events = file["traceEvents"]
     assert file["displayTimeUnit"] in ("ms", "ns")
     for event in events:
@@ -78,10 +78,10 @@ def check_format(file: Mapping[str, Any]) -> None:
                 and span["tid"] == event["tid"]
                 and span["ts"] <= event["ts"] <= span["ts"] + span["dur"]
                 for span in events
-            ), "an arrow begins or ends where nothing happens"
+            ), "a flow event is outside every span"
 
 
-def test_rows_hold_the_dead_the_waiting_and_the_replacement_at_the_ledgers_times() -> None:
+def test_rows_show_victim_survivor_and_replacement_at_ledger_times() -> None:
     stands = [
         {"rank": 2, "alive": True, "waited_s": 0.25, "step": 7, "phase": "STEP", "at": "train.py:3 in f"}
     ]
@@ -99,7 +99,7 @@ def test_rows_hold_the_dead_the_waiting_and_the_replacement_at_the_ledgers_times
     assert dead[1] == detected and dead[2] == heir[1]
     waits = next(row for row in rows["rank 2"] if row[0] == "waits for others")
     assert (waits[1], waits[2]) == (0, 250_000_000) and waits[2] == heir[1]
-    # The controller heard of the verdict and of the copy at known times: the spans end there, not one after another.
+    # The vote and transfer spans end at their recorded times, instead of being placed back to back.
     member = next(one for one in incident["members"] if one["worker"] == 3)
     copy = next(row for row in rows["rank 1"] if row[0] == "transfer")
     assert (copy[2] - heir[1]) / 1e9 == pytest.approx(member["received_s"], abs=1e-8)
@@ -108,7 +108,7 @@ def test_rows_hold_the_dead_the_waiting_and_the_replacement_at_the_ledgers_times
     assert date_s == pytest.approx(1000.0 - incident["phases_s"]["detect"])
 
 
-def test_arrows_lead_from_the_ranks_that_served_the_state() -> None:
+def test_arrows_start_at_the_source_ranks() -> None:
     events = trace(told(killed()))["traceEvents"]
     names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
     assert [names[event["tid"]] for event in events if event["ph"] == "s"] == ["rank 0", "rank 2"]
@@ -117,7 +117,7 @@ def test_arrows_lead_from_the_ranks_that_served_the_state() -> None:
     assert copy["args"] == {"state": "1 kB", "from workers": "0, 2", "rate": "20 kB/s"}
 
 
-def test_a_move_shows_what_was_built_while_training_went_on_and_who_left() -> None:
+def test_migration_shows_preparation_and_source_worker() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     for worker in (0, 1, 2, 3):
@@ -127,12 +127,10 @@ def test_a_move_shows_what_was_built_while_training_went_on_and_who_left() -> No
     file = trace(told(job))
     check_format(file)
     rows = spans(file["traceEvents"])
-    assert rows["rank 1"][-1][0] == "worker 3 is built, worker 1 trains" and "worker 1, which left" in rows
+    assert rows["rank 1"][-1][0] == "worker 3 prepares, worker 1 trains" and "worker 1, which left" in rows
 
 
-def test_the_command_writes_a_file_for_an_incident_that_is_still_open(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_command_writes_trace_of_open_incident(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     job = training(spares=0)
     job.die(1, step=7, published=6)
     with Ledger(tmp_path / "ledger.sqlite") as ledger:

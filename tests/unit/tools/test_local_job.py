@@ -1,4 +1,4 @@
-"""Commands that start jobs: a signal never parts a process from whoever would end it."""
+"""A signal during startup must not leak the process being started."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def job(folder: Path) -> object:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("start", [node, job])
-def test_a_signal_in_the_middle_of_a_start_leaves_no_process(
+def test_signal_during_start_leaves_no_process(
     start: Callable[[Path], object], number: signal.Signals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: list[int] = []

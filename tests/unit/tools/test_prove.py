@@ -1,4 +1,4 @@
-"""`keepstep prove`: what counts as a difference, what as a proof, and bad input in one line each."""
+"""Comparison, fault tracking, results and input validation of `keepstep prove`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Change = Callable[[int, dict[str, object]], dict[str, object] | None]
 
 
 def write_run(run_dir: Path, change: Change = lambda rank, line: line, *, ranks: int = 2) -> RunRecord:
-    """The reports of a run of two ranks; `change` alters a line or leaves it out (None)."""
+    """Write and read a run's reports. `change` may alter each line, or omit it by returning None."""
     (run_dir / "reports").mkdir(parents=True, exist_ok=True)
     for rank in range(ranks):
         lines: list[dict[str, object]] = []
@@ -43,7 +43,7 @@ def write_run(run_dir: Path, change: Change = lambda rank, line: line, *, ranks:
 
 
 def at(rank: int, step: int, kind: str, **values: object) -> Change:
-    """Change one line; without values it is left out."""
+    """Return a change that updates one line, or omits it if no values are given."""
 
     def change(rank_: int, line: dict[str, object]) -> dict[str, object] | None:
         is_kind = {"fingerprint": "fingerprint" in line, "final": "final" in line, "value": "loss" in line}[
@@ -60,20 +60,20 @@ def difference(tmp_path: Path, change: Change, *lost: Death) -> Difference | Non
     return first_difference(write_run(tmp_path / "a"), write_run(tmp_path / "b", change), lost)
 
 
-# ---- what differs -----------------------------------------------------------------------------------
+# ---- comparison -------------------------------------------------------------------------------------
 
 
 def test_equal_runs_have_no_difference(tmp_path: Path) -> None:
     assert difference(tmp_path, lambda rank, line: line) is None
 
 
-def test_the_first_differing_tensor_is_named_with_step_and_rank(tmp_path: Path) -> None:
+def test_first_differing_tensor_is_named_with_step_and_rank(tmp_path: Path) -> None:
     found = difference(tmp_path, at(1, 3, "fingerprint", tensors={"model.weight": "w3", "model.bias": "x"}))
     assert found == Difference(what="tensor", name="model.bias", rank=1, step=3, expected="b3", found="x")
     assert str(found) == "the tensor model.bias after step 3 on rank 1"
 
 
-def test_the_earliest_step_wins_and_within_it_the_reported_value(tmp_path: Path) -> None:
+def test_earliest_step_comes_first_and_values_precede_tensors(tmp_path: Path) -> None:
     tensor = at(0, 2, "fingerprint", tensors={"model.weight": "x", "model.bias": "b2"})
     value = at(1, 2, "value", loss=0.5)
     later = at(0, 4, "value", loss=9.0)
@@ -90,27 +90,27 @@ def test_values_are_compared_by_their_bits(tmp_path: Path) -> None:
     assert first_difference(zero, minus) is not None
 
 
-def test_a_loss_that_is_nan_in_both_runs_is_no_difference(tmp_path: Path) -> None:
+def test_loss_that_is_nan_in_both_runs_is_no_difference(tmp_path: Path) -> None:
     nan = at(0, 3, "value", loss=float("nan"))
     assert first_difference(write_run(tmp_path / "a", nan), write_run(tmp_path / "b", nan)) is None
 
 
-def test_a_final_state_that_differs_is_found_though_every_step_agrees(tmp_path: Path) -> None:
+def test_final_state_difference_is_found_when_all_steps_match(tmp_path: Path) -> None:
     found = difference(tmp_path, at(0, STEPS, "final", tensors={"model.weight": "x"}))
     assert found is not None and (found.what, found.step) == ("tensor", None)
 
 
-def test_a_step_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
+def test_step_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     found = difference(tmp_path, at(1, 4, "value"))
     assert found is not None and found.what == "missing" and found.step == 4
 
 
-def test_a_tensor_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
+def test_tensor_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     found = difference(tmp_path, at(1, 4, "fingerprint", tensors={"model.weight": "w4"}))
     assert found is not None and found.name == "model.bias" and found.found is None
 
 
-def test_a_rank_that_died_after_its_commit_may_lack_that_steps_digests(tmp_path: Path) -> None:
+def test_rank_that_died_after_its_commit_may_lack_that_steps_digests(tmp_path: Path) -> None:
     lacking = at(1, 3, "fingerprint")
     assert difference(tmp_path, lacking, Death(rank=1, step=3)) is None
     assert difference(tmp_path, lacking, Death(rank=1, step=4)) is None
@@ -119,30 +119,30 @@ def test_a_rank_that_died_after_its_commit_may_lack_that_steps_digests(tmp_path:
     assert difference(tmp_path, lacking) is not None
 
 
-def test_a_death_excuses_no_reported_value_and_no_wrong_digest(tmp_path: Path) -> None:
+def test_death_does_not_excuse_missing_values_or_wrong_digests(tmp_path: Path) -> None:
     death = Death(rank=1, step=3)
     assert difference(tmp_path, at(1, 3, "value"), death) is not None
     wrong = at(1, 3, "fingerprint", tensors={"model.weight": "x", "model.bias": "b3"})
     assert difference(tmp_path, wrong, death) is not None
 
 
-def test_a_run_without_digests_proves_nothing(tmp_path: Path) -> None:
+def test_run_without_digests_cannot_be_compared(tmp_path: Path) -> None:
     bare = write_run(tmp_path / "a", lambda rank, line: None if "tensors" in line else line)
-    with pytest.raises(ValueError, match="left no digest"):
+    with pytest.raises(ValueError, match="wrote no digest"):
         first_difference(bare, bare)
 
 
-def test_a_reported_value_can_be_left_out(tmp_path: Path) -> None:
+def test_ignored_value_is_not_compared(tmp_path: Path) -> None:
     write_run(tmp_path / "a")
     write_run(tmp_path / "b", at(1, 2, "value", loss=7.0))
     ours, theirs = (read_record(tmp_path / name, ignored=frozenset({"loss"})) for name in "ab")
     assert first_difference(ours, theirs) is None
 
 
-# ---- what was reported --------------------------------------------------------------------------------
+# ---- reading reports --------------------------------------------------------------------------------
 
 
-def test_the_last_report_of_a_step_counts(tmp_path: Path) -> None:
+def test_last_report_of_a_step_counts(tmp_path: Path) -> None:
     write_run(tmp_path)
     with (tmp_path / "reports" / "rank-0.jsonl").open("a") as file:
         file.write('{"step": 4, "generation": 1, "worker": 7, "time_s": 1.0, "loss": 0.25}\n')
@@ -152,7 +152,7 @@ def test_the_last_report_of_a_step_counts(tmp_path: Path) -> None:
 
 
 def test_only_committed_steps_count(tmp_path: Path) -> None:
-    """A value that is reported after optimizer.step() stands in the next step's line."""
+    """A value reported after optimizer.step() appears in the next step's line."""
     write_run(tmp_path)
     with (tmp_path / "reports" / "rank-0.jsonl").open("a") as file:
         file.write('{"step": %d, "generation": 0, "worker": 0, "time_s": 1.0, "loss": 0.25}\n' % STEPS)  # noqa: UP031
@@ -160,7 +160,7 @@ def test_only_committed_steps_count(tmp_path: Path) -> None:
     assert record.steps == STEPS and record.noted_steps == list(range(STEPS + 1))
 
 
-def test_a_line_torn_by_a_death_does_not_hide_the_one_behind_it(tmp_path: Path) -> None:
+def test_torn_line_does_not_hide_the_next_entry(tmp_path: Path) -> None:
     file = tmp_path / "reports" / "rank-0.jsonl"
     file.parent.mkdir()
     whole = '{"fingerprint": true, "step": 3, "tensors": {"a": "00", "b": "11"}}'
@@ -169,7 +169,7 @@ def test_a_line_torn_by_a_death_does_not_hide_the_one_behind_it(tmp_path: Path) 
     assert list(prints) == [3] and prints[3].tensors() == {"a": "00", "b": "11"}
 
 
-def test_a_growing_file_is_read_piece_by_piece(tmp_path: Path) -> None:
+def test_growing_file_is_read_incrementally(tmp_path: Path) -> None:
     file = tmp_path / "reports" / "rank-0.jsonl"
     file.parent.mkdir()
     lines = [
@@ -185,7 +185,7 @@ def test_a_growing_file_is_read_piece_by_piece(tmp_path: Path) -> None:
     assert [record.prints[0][step].tensors() for step in range(3)] == [{"a": "00"}, {"a": "01"}, {"a": "02"}]
 
 
-# ---- what usually causes it ----------------------------------------------------------------------------
+# ---- usual causes -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -194,10 +194,10 @@ def test_a_growing_file_is_read_piece_by_piece(tmp_path: Path) -> None:
         (Difference(what="value", name="loss", rank=0, step=0), False, "torch.manual_seed"),
         (Difference(what="tensor", name="w", rank=0, step=3), False, "use_deterministic_algorithms"),
         (Difference(what="value", name="tokens_per_s", rank=0, step=0), True, "--ignore tokens_per_s"),
-        (Difference(what="missing", name="x", rank=0, step=3), False, "depends on time"),
+        (Difference(what="missing", name="x", rank=0, step=3), False, "depend on time"),
     ],
 )
-def test_the_usual_cause_fits_the_difference(found: Difference, agrees: bool, said: str) -> None:
+def test_usual_cause_fits_the_difference(found: Difference, agrees: bool, said: str) -> None:
     assert said in usual_cause(found, state_agrees=agrees)
 
 
@@ -207,13 +207,13 @@ def test_the_usual_cause_fits_the_difference(found: Difference, agrees: bool, sa
 @pytest.mark.parametrize(
     ("place", "beyond"), [("backward", True), ("random", True), ("gate", False), ("between", False)]
 )
-def test_after_the_last_step_only_the_last_gate_can_be_struck(place: str, beyond: bool) -> None:
+def test_only_end_of_run_points_are_reachable_after_the_last_step(place: str, beyond: bool) -> None:
     assert beyond_the_end(parse_fault(f"rank=0,step=5,at={place}"), STEPS) is beyond
     assert not beyond_the_end(parse_fault(f"rank=0,step=4,at={place}"), STEPS)
     assert beyond_the_end(parse_fault(f"rank=0,step=6,at={place}"), STEPS)
 
 
-def test_a_fault_has_struck_when_its_worker_is_a_victim(tmp_path: Path) -> None:
+def test_fault_is_injected_when_its_worker_is_a_victim(tmp_path: Path) -> None:
     (tmp_path / "faults").mkdir()
     (tmp_path / "faults" / "0.done").write_text("1.0 worker 4\n")
     (tmp_path / "faults" / "1.done").write_text("2.0 worker 5\n")
@@ -221,13 +221,13 @@ def test_a_fault_has_struck_when_its_worker_is_a_victim(tmp_path: Path) -> None:
     incidents = [{"number": 1, "victims": [{"worker": 4, "rank": 0, "step": 1}]}]
     struck, marked_only, never = strikes(faults, tmp_path, incidents)
     assert (struck.worker, struck.incident, struck.why_not(STEPS)) == (4, 1, "")
-    assert not marked_only.struck and "worker 5 had finished before" in marked_only.why_not(STEPS)
-    assert not never.struck and "rank 1 never came to at=random" in never.why_not(STEPS)
+    assert not marked_only.struck and "worker 5 had already finished" in marked_only.why_not(STEPS)
+    assert not never.struck and "rank 1 never reached at=random" in never.why_not(STEPS)
     assert deaths(incidents) == [Death(rank=0, step=1)]
     assert "the script has 2 steps, the last is step 1" in never.why_not(2)
 
 
-# ---- what the runs come to -------------------------------------------------------------------------------
+# ---- results ----------------------------------------------------------------------------------------
 
 
 def prove_with(
@@ -240,7 +240,7 @@ def prove_with(
     struck: bool = True,
     faults: tuple[str, ...] = ("rank=1,step=2",),
 ) -> Proof:
-    """A proof over made-up runs."""
+    """Run the proof with fake jobs."""
     incidents = [
         {
             "number": 1,
@@ -285,7 +285,7 @@ def said(proof: Proof) -> str:
     return "\n".join(verdict(request_for("rank=1,step=2"), proof))
 
 
-def test_three_equal_runs_and_a_fault_that_struck_are_a_proof(
+def test_equal_runs_with_injected_fault_are_identical(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, harmed=at(1, 2, "fingerprint"))
@@ -295,16 +295,16 @@ def test_three_equal_runs_and_a_fault_that_struck_are_a_proof(
     assert told["faults"][0]["struck"] and told["first_difference"] is None and len(told["incidents"]) == 1
 
 
-def test_a_script_that_does_not_repeat_itself_proves_nothing_about_keepstep(
+def test_nondeterministic_script_skips_the_run_with_faults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, second=at(0, 1, "value", loss=3.0))
     assert (proof.exit_code, proof.deterministic, proof.identical) == (3, False, None)
-    assert "nothing is proven about Keepstep" in said(proof) and "'loss' in step 1 on rank 0" in said(proof)
+    assert "so recovery cannot be verified" in said(proof) and "'loss' in step 1 on rank 0" in said(proof)
     assert not (tmp_path / "with-faults").exists()
 
 
-def test_a_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proof = prove_with(tmp_path, monkeypatch, harmed=at(0, 4, "value", loss=3.0))
     assert (proof.exit_code, proof.identical) == (1, False)
     assert said(proof).startswith(
@@ -314,28 +314,28 @@ def test_a_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.M
     assert told == {"what": "value", "name": "loss", "rank": 0, "step": 4, "expected": 0.2, "found": 3.0}
 
 
-def test_a_run_that_does_not_survive_its_faults_is_not_identical(
+def test_run_that_does_not_survive_its_faults_is_not_identical(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, harmed_exit=1)
     assert (proof.exit_code, proof.identical) == (1, False)
-    assert "ends with exit code 1" in said(proof) and "the end" in said(proof)
+    assert "exits with code 1" in said(proof) and "the end" in said(proof)
 
 
-def test_a_run_that_fails_before_any_fault_struck_is_no_answer(
+def test_failure_before_any_injected_fault_is_inconclusive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(NoProof, match="exit code 1 before any fault struck"):
+    with pytest.raises(NoProof, match="code 1 before any fault was injected"):
         prove_with(tmp_path, monkeypatch, harmed_exit=1, struck=False)
 
 
-def test_a_fault_that_never_struck_is_no_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_that_was_not_injected_is_inconclusive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proof = prove_with(tmp_path, monkeypatch, struck=False)
     assert (proof.exit_code, proof.identical) == (4, None)
-    assert said(proof).startswith("No proof")
+    assert said(proof).startswith("Inconclusive: a fault was not injected")
 
 
-def test_a_fault_beyond_the_end_is_found_before_the_third_run(
+def test_fault_beyond_the_end_is_found_before_the_third_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, faults=("rank=1,step=2", "rank=1,step=99"))
@@ -365,17 +365,20 @@ def test_a_fault_beyond_the_end_is_found_before_the_third_run(
             "prove --ranks 2 --kill rank=2,step=7 train.py",
             "--kill: fault 'rank=2,step=7': with 2 ranks the last one is rank 1",
         ),
-        ("prove --kill rank=1,step=7,at=setup train.py", "at=setup is before the first step: step=0"),
+        (
+            "prove --kill rank=1,step=7,at=setup train.py",
+            "at=setup is before the first step and requires step=0",
+        ),
         ("prove --ranks none --kill rank=1,step=7 train.py", "Invalid value for '--ranks'"),
         ("prove --ranks 0 --kill rank=0,step=7 train.py", "Invalid value for '--ranks'"),
         ("prove --spares -1 --kill rank=1,step=7 train.py", "Invalid value for '--spares'"),
         ("prove --limit 0 --kill rank=1,step=7 train.py", "Invalid value for '--limit'"),
         ("prove --keep train.py --kill rank=1,step=7 train.py", "cannot write train.py"),
-        ("prove --keep kept --kill rank=1,step=7 train.py", "kept already holds a proof"),
+        ("prove --keep kept --kill rank=1,step=7 train.py", "kept already contains the runs of a proof"),
         ("prove --nonsense train.py", "No such option: --nonsense"),
     ],
 )
-def test_bad_input_is_one_line(
+def test_bad_input_gives_one_line_error(
     arguments: str,
     message: str,
     tmp_path: Path,
@@ -399,10 +402,10 @@ def test_bad_input_is_one_line(
         ("--kill rank=1,step=7 train.py --kill me --ranks 9", 2, ("--kill", "me", "--ranks", "9")),
     ],
 )
-def test_faults_may_stand_behind_the_script(
+def test_fault_flags_may_follow_the_script(
     line: str, ranks: int, args: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And a script's own flag of that name stays its own where the fault stands before it."""
+    """If a fault precedes the script, a flag of the same name after it belongs to the script."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("")
     asked: list[runs.Request] = []
@@ -417,12 +420,12 @@ def test_faults_may_stand_behind_the_script(
     assert (request.ranks, request.args, request.faults[0].rank) == (ranks, args, 1)
 
 
-def test_a_fault_of_the_other_option_is_refused() -> None:
+def test_fault_kind_of_the_other_option_is_rejected() -> None:
     with pytest.raises(UsageError, match="kind=stop"):
         read_faults(["rank=0,step=1,kind=stop"], [], 2)
 
 
-def test_a_strike_says_its_fault_in_json() -> None:
+def test_injection_json_includes_the_fault() -> None:
     told = Strike(fault=parse_fault("rank=0,step=1,at=gate")).as_json()
     assert told == {
         "rank": 0,

@@ -1,4 +1,4 @@
-"""A run in figures: where its time went, which step an incident held up, and curves that stay honest when they are thinned."""
+"""Run statistics, attribution of stalls to incidents, downsampling and the HTML report."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STATUS = {"state": "finished", "job": "j", "world_size": 2, "started_s": 90.0, "
 
 
 def incident(number: int, first_s: float, closed_s: float, **more: Any) -> dict[str, Any]:
-    """Dated by a clock that is 1000 s behind Unix time, as ledgers are."""
+    """Return an incident whose monotonic clock is 1000 s behind Unix time."""
     return {
         "number": number, "state": "closed", "time_s": first_s + 0.5, "opened_s": first_s + 0.5 - 1000,
         "first_evidence_s": first_s - 1000, "closed_s": closed_s - 1000, "total_s": closed_s - first_s, **more,
@@ -30,7 +30,7 @@ def incident(number: int, first_s: float, closed_s: float, **more: Any) -> dict[
 
 
 def trained(folder: Path, slow: dict[int, float], ranks: int = 2, steps: int = 20) -> None:
-    """A step a second from second 100 on; `slow`: the seconds of others. The last rank is 0.25 s behind."""
+    """Write one step per second from t=100, or as given in `slow`. Each rank lags the previous by 0.25 s."""
     for rank in range(ranks):
         at_s = 100.0 + 0.25 * rank
         lines = []
@@ -40,7 +40,7 @@ def trained(folder: Path, slow: dict[int, float], ranks: int = 2, steps: int = 2
         write(folder, rank, *lines)
 
 
-def test_goodput_leaves_out_what_incidents_and_stalls_took_beyond_a_usual_step(tmp_path: Path) -> None:
+def test_goodput_excludes_time_beyond_the_median_step(tmp_path: Path) -> None:
     trained(tmp_path, {8: 5.0, 15: 11.0})
     facts = facts_of(STATUS, [incident(1, 107.5, 112.5, target=8)], read_reports(tmp_path), 0.0)
     assert facts.usual_s == 1.0 and facts.startup_s == 10.0 and facts.span_s == 17 + 5 + 11 + 0.25
@@ -50,7 +50,7 @@ def test_goodput_leaves_out_what_incidents_and_stalls_took_beyond_a_usual_step(t
     assert facts.losses[3] == Spread(low=3.0, mean=3.5, high=4.0) and facts.step_of(1) == 8
 
 
-def test_what_was_trained_before_a_start_from_scratch_is_lost(tmp_path: Path) -> None:
+def test_training_before_a_restart_from_scratch_is_lost(tmp_path: Path) -> None:
     for rank in (0, 1):
         write(tmp_path, rank, *(step(number, 100.0 + number) for number in range(10)))
         write(tmp_path, rank, *(step(number, 130.0 + number, generation=1) for number in range(20)))
@@ -58,14 +58,14 @@ def test_what_was_trained_before_a_start_from_scratch_is_lost(tmp_path: Path) ->
     assert facts.step_of(1) == 0 and facts.lost_to_incidents_s == 29.0 and facts.span_s == 49.0
 
 
-def test_without_reports_the_ledger_alone_gives_the_goodput() -> None:
+def test_goodput_without_reports_comes_from_the_ledger() -> None:
     told = [incident(1, 100, 106), incident(2, 104, 110), incident(3, 120, 130, resolution="moved")]
     facts = facts_of(STATUS, told, read_reports(Path("nowhere")), 0.0)
-    assert facts.goodput == pytest.approx(50 / 60), "two at once count once, a move costs nothing"
+    assert facts.goodput == pytest.approx(50 / 60), "overlaps count once, and a migration costs nothing"
     assert "The script reported no steps" in page(facts)
 
 
-def test_a_long_run_is_thinned_without_losing_its_peaks() -> None:
+def test_downsampling_preserves_peaks() -> None:
     values = {
         number: Spread(low=1.0, mean=1.0, high=99.0 if number == 777 else 1.0) for number in range(10_000)
     }
@@ -73,7 +73,7 @@ def test_a_long_run_is_thinned_without_losing_its_peaks() -> None:
     assert len(points) == 770 and width == 13 and max(point.high for _, point in points) == 99.0
 
 
-def test_odd_losses_do_not_break_the_page(tmp_path: Path) -> None:
+def test_non_finite_losses_do_not_break_the_page(tmp_path: Path) -> None:
     write(
         tmp_path,
         0,
@@ -81,8 +81,8 @@ def test_odd_losses_do_not_break_the_page(tmp_path: Path) -> None:
     )
     facts = facts_of(STATUS, [], read_reports(tmp_path), 0.0)
     text = page(facts)
-    assert facts.not_numbers == 2 and "2 steps had a loss that is no finite number" in text
-    assert "No report of rank 1 lies here" in text and not re.search(r"\bnan\b|\binf\b", text)
+    assert facts.not_numbers == 2 and "2 steps had a non-finite loss" in text
+    assert "The reports of rank 1 are missing" in text and not re.search(r"\bnan\b|\binf\b", text)
     for empty in (
         RunFacts(status={}, incidents=[]),
         facts_of(STATUS, [], read_reports(Path("nowhere")), 0.0),
@@ -91,7 +91,7 @@ def test_odd_losses_do_not_break_the_page(tmp_path: Path) -> None:
 
 
 def run_with_a_kill(folder: Path) -> None:
-    """A run directory as a job leaves it: the shipped machine's ledger, and reports around its incident."""
+    """Write a run directory with a real `JobMachine` ledger and step reports around its incident."""
     with Ledger(folder / "ledger.sqlite") as ledger:
         for action in killed().past:
             if isinstance(action, Persist):
@@ -105,9 +105,7 @@ def run_with_a_kill(folder: Path) -> None:
         write(folder, rank, *lines)
 
 
-def test_the_command_writes_a_page_that_needs_nothing_else(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_command_writes_self_contained_page(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_with_a_kill(tmp_path)
     out = tmp_path / "run.html"
     assert run(["report", str(tmp_path), "--html", str(out)]) == 0
@@ -122,10 +120,10 @@ def test_the_command_writes_a_page_that_needs_nothing_else(
     assert run(["report", str(tmp_path)]) == 0
     assert re.search(r"goodput +\d+\.\d%", capsys.readouterr().out)
     assert run(["report", str(tmp_path), "--reports", str(tmp_path / "no")]) == 2
-    assert "is no run directory" in capsys.readouterr().err
+    assert "not a run directory" in capsys.readouterr().err
 
 
-def test_what_a_script_says_stays_text(tmp_path: Path) -> None:
+def test_job_name_and_reason_are_html_escaped(tmp_path: Path) -> None:
     trained(tmp_path, {})
     told = incident(1, 107.5, 108.0, target=8, reason="<script>alert(1)</script>")
     text = page(facts_of({**STATUS, "job": "<b>"}, [told], read_reports(tmp_path), 0.0))

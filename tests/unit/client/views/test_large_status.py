@@ -1,4 +1,4 @@
-"""What the controller shows of a large job while it runs: few rows, and the same words as the whole picture gives."""
+"""The truncated status of a large job has few rows but renders the same as the full status."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SLOTS, SPARES = 8, 8
 
 
 def trained(nodes: int) -> Job:
-    """All ranks at step 50, but for the last one, which is a step behind."""
+    """Return a job whose ranks are at step 50, except for the last, which is one step behind."""
     ranks = nodes * SLOTS - SPARES
     job = Job(JobMachine(JobConfig(world_size=ranks, spares=SPARES, job="j", gather_s=0.0)))
     for number in range(nodes):
@@ -33,7 +33,7 @@ def trained(nodes: int) -> Job:
 
 
 def pictures(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The whole one, and the one that is made for the terminal."""
+    """Return the full status and the truncated one that the terminal uses."""
     whole, small = (
         live_status(job.machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
         for most in (None, status_view.MAX_ROWS)
@@ -47,7 +47,7 @@ def drawn(status: dict[str, Any]) -> str:
     return console.export_text()
 
 
-def test_a_small_picture_of_a_large_job_says_what_the_whole_one_says() -> None:
+def test_truncated_status_renders_like_full_status() -> None:
     job = trained(nodes=80)
     job.tell(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
     job.tell(AgentDisconnected(node="n70", reason="gone"))
@@ -62,7 +62,7 @@ def test_a_small_picture_of_a_large_job_says_what_the_whole_one_says() -> None:
     assert "disconnected" in drawn(small) and "560-567" in drawn(small)
 
 
-def test_every_node_whose_agent_is_away_counts() -> None:
+def test_truncated_status_counts_every_disconnected_agent() -> None:
     job = trained(nodes=100)
     for number in range(90):
         job.tell(AgentDisconnected(node=f"n{number}", reason="cut"))
@@ -70,12 +70,12 @@ def test_every_node_whose_agent_is_away_counts() -> None:
     assert small == whole and "... and 86 more" in small
 
 
-def test_a_small_job_is_pictured_whole() -> None:
+def test_small_job_status_is_not_truncated() -> None:
     whole, small = pictures(trained(nodes=3))
     assert whole == small and "workers_not_shown" not in whole
 
 
-def test_whoever_has_died_is_in_the_small_picture() -> None:
+def test_truncated_status_includes_dead_ranks() -> None:
     job = trained(nodes=40)
     for spare in job.machine.snapshot()["spares"]:
         job.tell(WorkerExited(worker=spare["worker"], status=-9))
@@ -85,13 +85,13 @@ def test_whoever_has_died_is_in_the_small_picture() -> None:
     assert [row["rank"] for row in small["workers"] if row["state"] == "dead"] == [123]
 
 
-def test_many_nodes_that_are_well_take_one_line() -> None:
+def test_many_connected_nodes_take_one_line() -> None:
     whole, _ = pictures(trained(nodes=status_view.MAX_ROWS + 1))
     assert "65 nodes, all connected" in drawn(whole)
 
 
-def test_the_terminals_picture_costs_a_small_part_of_the_whole() -> None:
-    """While it is made nobody is heard, every second or so."""
+def test_truncated_status_is_much_cheaper_than_full_status() -> None:
+    """It is built about once a second, and blocks the controller's event loop."""
     machine = trained(nodes=400).machine
 
     def spent_s(most: int | None) -> float:

@@ -1,4 +1,4 @@
-"""`keepstep status` says when a failure would not be repaired, and of whom."""
+"""`keepstep status` warns when a failure would not be recovered, and names the ranks."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
     ("picture", "said"),
     [
         (status(), ""),
-        (status("observe", on=False, reason="mode observe"), "observe: failures are watched and told"),
+        (status("observe", on=False, reason="mode observe"), "observe mode: failures are detected and reported"),
         (status(on=False, reason="twins differ"), "protection off: twins differ"),
         (status(on=False, reason="full", ranks=[3]), "protection off for rank 3: full"),
         (status(on=False, reason="full", ranks=list(range(20))), "protection off for rank 0, 1, 2, 3, 4, 5, 6, 7, ...: full"),
         ({**status(), "protection": None}, ""),
     ],
 )  # fmt: skip
-def test_the_line_about_protection(picture: dict[str, Any], said: str) -> None:
+def test_protection_line_gives_reason_and_ranks(picture: dict[str, Any], said: str) -> None:
     line = protection_line(picture)
     assert line.startswith(said) and bool(line) == bool(said)
     assert progress_line(picture).endswith(line)

@@ -1,4 +1,4 @@
-"""What `status` shows beside the ranks: nodes, spares, protection, records; whoever drew the picture."""
+"""The parts of the status display besides the ranks: nodes, spares, protection and incidents."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.core.harness import Job, of
 
 
 def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
-    """The picture that the shipped machine gives of a job that has just started."""
+    """Return the status that `JobMachine` gives for a job that has just started."""
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j", nodes=nodes, ranks_per_node=2 // nodes)))
     for number in range(nodes):
         job.tell(
@@ -48,24 +48,24 @@ def test_nodes_are_listed_with_labels_ranks_and_spares() -> None:
     assert all(str(4000 + worker["worker"]) in text for worker in shown["workers"])
 
 
-def test_a_replacement_without_its_state_does_not_set_the_job_back_to_step_0() -> None:
+def test_replacement_without_state_does_not_reset_the_step() -> None:
     ranks = [{"worker": n, "rank": n, "node": "a", "slot": n, "step": step} for n, step in enumerate((93, 0))]
     assert status(nodes=1, ranks=ranks)["step"] == 93
     assert status(nodes=1)["step"] == 0
 
 
-def test_one_healthy_node_takes_no_table() -> None:
+def test_single_healthy_node_has_no_node_table() -> None:
     assert status_view.node_table(status(nodes=1)) is None
 
 
-def test_an_older_machine_without_nodes_is_still_shown() -> None:
+def test_snapshot_without_nodes_is_rendered() -> None:
     machine = JobMachine(JobConfig(world_size=1, job="j"))
     old = {name: value for name, value in machine.snapshot().items() if name != "nodes"}
     shown = live_status(old, IncidentBook(), mode="run", started_s=0.0)
     assert shown["nodes"] == [] and "setup" in drawn(shown)
 
 
-def test_nobody_is_called_a_spare_before_the_ranks_are_given_out() -> None:
+def test_no_worker_is_a_spare_before_ranks_are_assigned() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j")))
     job.tell(AgentJoined(node="a", slots=3))
     shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
@@ -73,15 +73,15 @@ def test_nobody_is_called_a_spare_before_the_ranks_are_given_out() -> None:
     assert text.count("starting") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
 
 
-def test_protection_off_and_records_held_nowhere_else_are_said() -> None:
+def test_protection_off_and_missing_backups_are_shown() -> None:
     shield = {"on": False, "reason": "a self-check failed", "ranks": [1]}
     text = drawn(status(protection=shield, unkept_ranks=[0, 1]))
     assert "protection off for rank 1: a self-check failed" in text and "protection on" not in text
-    assert "records not held elsewhere: ranks 0-1" in text
-    assert "nothing is done" in drawn({**status(), "mode": "observe"})
+    assert "per-rank state without a backup: ranks 0-1" in text
+    assert "but not recovered" in drawn({**status(), "mode": "observe"})
 
 
-def test_a_large_world_lists_only_what_differs() -> None:
+def test_large_job_lists_only_unusual_rows() -> None:
     shown = status()
     row = shown["workers"][0]
     shown["workers"] = [{**row, "rank": n, "worker": n, "state": "playing", "step": 50} for n in range(2000)]
@@ -91,7 +91,7 @@ def test_a_large_world_lists_only_what_differs() -> None:
     assert "2000 workers" in text and len(text.splitlines()) < 30
 
 
-def test_the_newest_incident_has_its_age_its_outcome_and_the_next_command() -> None:
+def test_incident_line_shows_age_outcome_and_next_command() -> None:
     incident = {
         "number": 3,
         "state": "closed",
@@ -118,7 +118,7 @@ def test_the_newest_incident_has_its_age_its_outcome_and_the_next_command() -> N
     ]
 
 
-def test_a_dead_controller_is_told_with_what_goes_on_and_what_to_type() -> None:
+def test_dead_controller_status_explains_effect_and_fix() -> None:
     lost = {
         **status(),
         "state": "lost",
@@ -127,22 +127,22 @@ def test_a_dead_controller_is_told_with_what_goes_on_and_what_to_type() -> None:
         "again": "cd /w && keepstep controller t.py",
     }
     text = drawn(lost)
-    assert "TRAINING GOES ON" in text and "\n  cd /w && keepstep controller t.py" in text
-    assert "THE OTHERS WAIT" in drawn({**lost, "ranks_beside": True})
+    assert "TRAINING CONTINUES" in text and "\n  cd /w && keepstep controller t.py" in text
+    assert "THE OTHER RANKS WAIT" in drawn({**lost, "ranks_beside": True})
     heirs = {"heirs": ["b", "c"], "goes_on_at": None}
     waits = drawn({**lost, **heirs})
-    assert waits.index("One of b, c should take its place") < waits.index("cd /w && keepstep controller t.py")
+    assert waits.index("One of b, c should replace it") < waits.index("cd /w && keepstep controller t.py")
     moved = drawn({**lost, **heirs, "goes_on_at": "http://10.0.0.2:1", "run_dir": "r d"})
     assert (
         "keepstep status --join http://10.0.0.2:1 --token-file 'r d/token'" in moved and "cd /w" not in moved
     )
     alone = drawn({**lost, "again": None})
-    assert "Its workers ended with it" in alone and "GOES ON" not in alone
-    silent = drawn({**lost, "state": "unreachable", "silence": "the controller at u does not answer"})
-    assert "does not answer" in silent and "--join HOST:PORT" in silent and "is gone" not in silent
+    assert "Its workers exited with it" in alone and "CONTINUES" not in alone
+    silent = drawn({**lost, "state": "unreachable", "silence": "the controller at u is not responding"})
+    assert "is not responding" in silent and "--join HOST:PORT" in silent and "controller died" not in silent
 
 
-def test_spares_that_are_missing_are_told_with_what_that_means() -> None:
+def test_spares_line_explains_missing_spares() -> None:
     def line(wanted: int, slots_free: int = 0, **spares: int) -> str:
         counts = {"hot": 0, "warm": 0, "starting": 0, **spares}
         status = {"generation": 0, "spares": counts, "spares_wanted": wanted, "slots_free": slots_free}
@@ -151,25 +151,23 @@ def test_spares_that_are_missing_are_told_with_what_that_means() -> None:
 
     assert line(2, hot=1, warm=1) == "spares: 1 hot, 1 warm"
     assert line(2, hot=1, starting=1) == "spares: 1 hot, 1 starting of 2"
-    assert line(1, starting=1) == "spares: 1 starting of 1: until one is ready, a failure waits for its start"
-    assert line(1, slots_free=1).endswith("none of 1: until one is ready, a failure waits for its start")
-    assert line(1).endswith("none of 1, and no slot is free for one: bring a node (keepstep agent --join)")
+    assert line(1, starting=1) == "spares: 1 starting of 1: recovery would have to wait for one to start"
+    assert line(1, slots_free=1).endswith("none of 1: recovery would have to wait for one to start")
+    assert line(1).endswith("none of 1, and no free slot: add a node (keepstep agent --join)")
     assert line(0) == "spares: none"
 
 
-def test_an_agent_that_is_away_is_told_with_its_ranks_and_what_helps() -> None:
+def test_disconnected_agent_is_shown_with_ranks_and_fix() -> None:
     job = status()
     job["nodes"][1]["state"] = "disconnected"
     text = drawn(job)
-    assert "the agent of n1 is disconnected (ranks 1): start it again by the same command" in text
+    assert "the agent of n1 is disconnected (ranks 1): restart it with the same command" in text
     assert "n0 is" not in text
 
 
-def test_a_job_that_waits_says_for_what_and_until_when() -> None:
+def test_waiting_line_shows_cause_and_deadline() -> None:
     told = {"waiting_for": "a free slot for rank 1", "gives_up_s": 1540}
-    assert status_view.waiting_line(told, 1000.0).endswith(
-        "rank 1; in 9 min the job gives up, with exit code 75"
-    )
+    assert status_view.waiting_line(told, 1000.0).endswith("rank 1; in 9 min the job will exit with code 75")
     job = Job(JobMachine(JobConfig(world_size=2, spares=0, spare_timeout_s=600.0)))
     job.now_s = time.monotonic()
     job.tell(AgentJoined(node="a", slots=2))
@@ -182,7 +180,7 @@ def test_a_job_that_waits_says_for_what_and_until_when() -> None:
     assert shown["waiting_for"] and abs(shown["gives_up_s"] - time.time() - 600) < 5
 
 
-def test_moves_drains_and_fill_jobs_have_a_line_each() -> None:
+def test_migrations_drains_and_backfill_jobs_each_have_a_line() -> None:
     move = {"rank": 2, "target": 7, "stage": "preparing", "waits": "", "reason": "hot"}
     waiting = {"rank": 1, "target": None, "stage": "asked", "waits": "a spare", "reason": "fan"}
     lines = status_view.standing_lines(
@@ -193,15 +191,15 @@ def test_moves_drains_and_fill_jobs_have_a_line_each() -> None:
         }
     )
     assert lines == [
-        "rank 2 moves to worker 7: preparing (hot)",
-        "rank 1 moves: asked, waits for a spare (fan)",
+        "migrating rank 2 to worker 7: preparing (hot)",
+        "migrating rank 1: asked, waiting for a spare (fan)",
         "node b is drained: fan",
-        "fill jobs: 1 running, 2 queued",
+        "backfill jobs: 1 running, 2 queued",
     ]
 
 
-def test_eight_times_the_nodes_take_no_more_than_some_eight_times_as_long_to_show() -> None:
-    """The controller shows its job to itself every second: then nobody is heard."""
+def test_status_time_scales_linearly_with_nodes() -> None:
+    """The controller builds the status every second, which blocks its event loop."""
 
     def shown_s(nodes: int) -> float:
         def workers(first: int, count: int) -> list[dict[str, Any]]:

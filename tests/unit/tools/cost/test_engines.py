@@ -1,4 +1,4 @@
-"""Two engines that share no formula agree; what only one of them knows makes a difference in the right direction."""
+"""The closed form and the simulation agree, and simulation-only effects have the expected sign."""
 
 from __future__ import annotations
 
@@ -26,34 +26,34 @@ SMALL = Inputs(gpus=64, gpu_hour=2, mttf_h=200, spares=1, group_gpus=8, restart_
 
 
 @pytest.mark.parametrize("inputs", [MEDIUM, LARGE, SMALL], ids=["2048", "16384", "64"])
-def test_both_engines_agree_on_waste_within_2_percent(inputs: Inputs) -> None:
+def test_closed_form_and_simulation_agree_within_2_percent(inputs: Inputs) -> None:
     for strategy in strategies(inputs):
         expected = 1 - goodput(strategy, inputs)
         seen = 1 - simulate(strategy, inputs, failures=60_000, seed=2).goodput
         assert seen == pytest.approx(expected, rel=0.02), strategy.name
 
 
-def test_ten_thousand_failures_take_no_longer_than_seconds() -> None:
+def test_ten_thousand_failures_simulate_within_2_seconds() -> None:
     began_s = time.process_time()
     assert simulate(migration(MEDIUM), MEDIUM, failures=10_000).failures == 10_000
     assert time.process_time() - began_s < 2
 
 
-def test_a_seed_repeats_itself() -> None:
+def test_simulation_is_reproducible_by_seed() -> None:
     first, again = (simulate(migration(MEDIUM), MEDIUM, failures=500, seed=5) for _ in range(2))
     assert first == again != simulate(migration(MEDIUM), MEDIUM, failures=500, seed=6)
 
 
 @pytest.mark.parametrize("worse", [World(together=0.3), World(offenders=0.5)], ids=["together", "offenders"])
-def test_failures_that_come_together_or_again_use_up_more_spares(worse: World) -> None:
+def test_correlated_or_repeated_failures_use_more_spares(worse: World) -> None:
     plain = simulate(migration(MEDIUM), MEDIUM)
     hard = simulate(migration(MEDIUM), MEDIUM, world=worse)
     assert hard.no_spare > 1.3 * plain.no_spare
     assert hard.goodput < plain.goodput
 
 
-def test_repaired_machines_that_fail_again_do_so_under_every_strategy() -> None:
-    """With half of them uncured there are twice as many failures, most of them soon after the last."""
+def test_repeat_failures_affect_every_strategy() -> None:
+    """If half of the repaired machines stay faulty, failures double, most of them soon after another."""
     for strategy in strategies(MEDIUM):
         plain, again = (
             1 - simulate(strategy, MEDIUM, world=world).goodput * (1 + strategy.overhead)
@@ -63,14 +63,14 @@ def test_repaired_machines_that_fail_again_do_so_under_every_strategy() -> None:
 
 
 def test_only_the_mean_of_the_lead_time_matters() -> None:
-    """Erlang's formula holds for any distribution: the simulation must find the same."""
+    """Erlang's formula holds for any distribution, and the simulation must agree."""
     spread = simulate(migration(MEDIUM), MEDIUM, failures=40_000, world=World(lead_spread=1.0))
     fixed = simulate(migration(MEDIUM), MEDIUM, failures=40_000)
     assert spread.no_spare == pytest.approx(fixed.no_spare, rel=0.1)
     assert spread.no_spare != fixed.no_spare, "the spread never reached the simulation"
 
 
-def test_the_formulas_in_cases_that_are_known() -> None:
+def test_formulas_match_known_values() -> None:
     assert young_interval(write=1, mttf=50) == 10
     assert daly_interval(write=1, mttf=50) == pytest.approx(10 * (1 + 0.1 / 3 + 0.01 / 9) - 1)
     assert daly_interval(write=10, mttf=5) == 5
@@ -89,7 +89,7 @@ def test_no_fixed_interval_beats_dalys() -> None:
 
 
 @pytest.mark.parametrize("unit", [1, 8])
-def test_the_best_number_of_spares_beats_every_other(unit: int) -> None:
+def test_best_number_of_spares_beats_every_other(unit: int) -> None:
     best = best_spares(MEDIUM, unit)
     others = [yearly(migration(MEDIUM, count, unit), MEDIUM) for count in range(3 * best.count + 10)]
     assert best.money == min(others) and others.index(best.money) == best.count > 0
@@ -100,13 +100,13 @@ def analysis() -> Analysis:
     return analyse(MEDIUM, failures=1000)
 
 
-def test_the_failure_rate_at_which_half_the_time_is_lost(analysis: Analysis) -> None:
+def test_mttf_for_a_goodput_inverts_the_model(analysis: Analysis) -> None:
     for share, mttf_h in analysis.quoted.items():
         rare = replace(MEDIUM, mttf_h=mttf_h)
         assert goodput(strategies(rare)[0], rare) == pytest.approx(share, rel=1e-3)
 
 
-def test_what_matters_most_comes_first(analysis: Analysis) -> None:
+def test_sensitivities_are_sorted_largest_first(analysis: Analysis) -> None:
     swings = [influence.swing for influence in analysis.influences]
     assert swings == sorted(swings, reverse=True)
     assert analysis.influences[0].name == "mean time to failure"
@@ -115,11 +115,11 @@ def test_what_matters_most_comes_first(analysis: Analysis) -> None:
 @pytest.mark.parametrize(
     ("field", "value"), [("gpus", 0), ("mttf_h", 0), ("resolved", 1.5), ("restart_h", -1), ("spares", -1)]
 )
-def test_a_value_that_makes_no_sense_is_named(field: str, value: float) -> None:
+def test_invalid_input_error_names_the_field(field: str, value: float) -> None:
     with pytest.raises(ValueError, match=field):
         replace(MEDIUM, **{field: value})
 
 
-def test_without_failures_there_is_nothing_to_calculate() -> None:
-    with pytest.raises(ValueError, match="failure rate of 0"):
+def test_zero_failure_rate_is_rejected() -> None:
+    with pytest.raises(ValueError, match="failure rate must be above 0"):
         FailureRate(per_node_day=0)
