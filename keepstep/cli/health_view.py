@@ -8,7 +8,7 @@ from rich.markup import escape
 from rich.table import Table
 
 STYLES = {"info": "", "warn": "yellow", "critical": "bold red"}
-SHOWN_OF_GPUS = 6
+MAX_INFO_READINGS = 6
 
 
 def health_table(report: dict[str, Any], *, everything: bool = False) -> Table:
@@ -44,23 +44,30 @@ def _rows(
     everything: bool,
 ) -> None:
     """Add a row for each warning or critical reading. Informational ones share a row unless `everything`."""
-    loud = [r for r in readings if r["severity"] != "info" or everything]
-    quiet = [r for r in readings if r not in loud and r["value"] is not None]
+    listed = [r for r in readings if r["severity"] != "info" or everything]
+    merged = [r for r in readings if r not in listed and r["value"] is not None]
     lines = [
-        (f"{r['source']} {words(r)}", STYLES.get(r["severity"], ""), age(now_s - r["seen_s"]), r["verdict"])
-        for r in loud
+        (
+            f"{r['source']} {format_reading(r)}",
+            STYLES.get(r["severity"], ""),
+            format_age(now_s - r["seen_s"]),
+            r["verdict"],
+        )
+        for r in listed
     ]
-    if quiet:
-        newest = max(r["seen_s"] for r in quiet)
-        text = ", ".join(words(r) for r in quiet[:SHOWN_OF_GPUS])
-        lines.append((text + (", ..." if len(quiet) > SHOWN_OF_GPUS else ""), "", age(now_s - newest), ""))
+    if merged:
+        newest = max(r["seen_s"] for r in merged)
+        text = ", ".join(format_reading(r) for r in merged[:MAX_INFO_READINGS])
+        lines.append(
+            (text + (", ..." if len(merged) > MAX_INFO_READINGS else ""), "", format_age(now_s - newest), "")
+        )
     if decided:
         lines.insert(0, ("latest policy decision", "bold", "", decided))
     for text, style, old, verdict in lines or [("no readings", "dim", "", "")]:
         table.add_row(escape(node), where, escape(text), old, escape(verdict), style=style)
 
 
-def words(reading: dict[str, Any]) -> str:
+def format_reading(reading: dict[str, Any]) -> str:
     """Format a reading, such as "temperature gpu3 61 of 87"."""
     text = str(reading["kind"])
     if reading["device"]:
@@ -77,7 +84,7 @@ def words(reading: dict[str, Any]) -> str:
     return text
 
 
-def age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format an age, such as "12 s", "5 min" or "3 h"."""
     seconds = max(0.0, seconds)
     if seconds < 120:

@@ -23,7 +23,7 @@ def find_job(
 
     With `nodes_do`, a node's own run directory, which has no ledger, is accepted too. Raises UsageError.
     """
-    from keepstep.client.job import JobElsewhere, find_run
+    from keepstep.client.job import RemoteJob, find_run
     from keepstep.errors import UsageError
 
     if join is None:
@@ -32,24 +32,24 @@ def find_job(
         return find_run(run_dir, run, nodes_do=nodes_do)
     if run_dir or run:
         raise UsageError("--join and a run directory are mutually exclusive")
-    from keepstep.config.auth import choose_controller
+    from keepstep.config.auth import resolve_controller
     from keepstep.config.settings import resolve
     from keepstep.ledger.rundir import Address
 
     given = {"join": join, "token_file": token_file}
-    endpoint, trust = choose_controller(given, resolve(given, os.environ, Path.cwd()), os.environ)
+    endpoint, trust = resolve_controller(given, resolve(given, os.environ, Path.cwd()), os.environ)
     assert trust.token is not None
     url = endpoint.url(tls=trust.tls is not None)
-    return JobElsewhere(Address(url=url, token=trust.token, pid=0, job="", tls=trust.tls))
+    return RemoteJob(Address(url=url, token=trust.token, pid=0, job="", tls=trust.tls))
 
 
-def find_job_of(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
+def find_subcommand_job(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
     """Return a subcommand's job. The options may follow the subcommand, or precede it (in `ctx.obj`)."""
     before = ctx.obj
     return find_job(None, run or before[0], join or before[1], token_file or before[2])
 
 
-def asked_by(run: str | None, join: str | None, token_file: str | None) -> str:
+def job_flags(run: str | None, join: str | None, token_file: str | None) -> str:
     """Return the flags that select the same job, with a leading space; empty for the newest run."""
     import shlex
 

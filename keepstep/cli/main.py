@@ -127,13 +127,13 @@ def run(arguments: Sequence[str]) -> int:
         # Typer's usage errors (unknown flag, missing value) have only this method in common.
         if not hasattr(error, "format_message"):
             raise
-        said = str(error.format_message())
-        if said.startswith("Usage:"):  # a subcommand is missing, so the message is the help page
-            print(said, file=sys.stderr)
+        text = str(error.format_message())
+        if text.startswith("Usage:"):  # a subcommand is missing, so the message is the help page
+            print(text, file=sys.stderr)
             return EXIT_USAGE
         asked = getattr(error, "ctx", None)
         more = f": see {asked.command_path} --help" if asked is not None else ""
-        return _fail(" ".join(said.split()).rstrip(".") + more, EXIT_USAGE)
+        return _fail(" ".join(text.split()).rstrip(".") + more, EXIT_USAGE)
 
 
 def _fail(message: str, code: int) -> int:

@@ -8,11 +8,11 @@ from typing import Any
 
 import typer
 
-from keepstep.client.job import Job, NoAnswer, players_in, status_of
+from keepstep.client.job import Job, NoAnswer, rows_by_rank, status_of
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
 POLL_S = 0.1
-_WORDS = {
+_STAGE_MESSAGES = {
     "asked": "waiting for {waits}",
     "lending": "worker {target} is the target",
     "preparing": "worker {target} is starting as rank {rank} and copying its state; training continues",
@@ -21,15 +21,15 @@ _WORDS = {
 }
 
 
-def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, asked: str = "") -> int:
+def follow_migrations(job: Job, before: Mapping[int, int | None], limit_s: float, flags: str = "") -> int:
     """Print the progress of these ranks' migrations until none is active, and return the exit code.
 
     Args:
         before: Each rank's worker before the request. A migration may finish before the first poll.
-        asked: The flags that select the job, for suggested commands.
+        flags: The flags that select the job, for suggested commands.
     """
     began_s = time.monotonic()
-    said: dict[int, str] = {}
+    printed: dict[int, str] = {}
     while True:
         try:
             status = status_of(job)
@@ -38,21 +38,21 @@ def follow_moves(job: Job, before: Mapping[int, int | None], limit_s: float, ask
             return EXIT_TEMPFAIL
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
-            text = _WORDS[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
-            if said.get(rank) != text:
-                said[rank] = text
+            text = _STAGE_MESSAGES[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
+            if printed.get(rank) != text:
+                printed[rank] = text
                 typer.echo(f"{time.monotonic() - began_s:7.2f} s  rank {rank}: {text}")
         settled = not moving and status["state"] not in ("migrating", "recovering")
-        if not status["live"] or (settled and (said or time.monotonic() - began_s > 10 * POLL_S)):
-            return _conclude(status, before, time.monotonic() - began_s)
+        if not status["live"] or (settled and (printed or time.monotonic() - began_s > 10 * POLL_S)):
+            return _report_result(status, before, time.monotonic() - began_s)
         if time.monotonic() - began_s > limit_s:
-            typer.echo(f"still migrating after {limit_s:.0f} s: see `keepstep status{asked}`", err=True)
+            typer.echo(f"still migrating after {limit_s:.0f} s: see `keepstep status{flags}`", err=True)
             return EXIT_TEMPFAIL
         time.sleep(POLL_S)
 
 
-def _conclude(status: dict[str, Any], before: Mapping[int, int | None], spent_s: float) -> int:
-    now = players_in(status)
+def _report_result(status: dict[str, Any], before: Mapping[int, int | None], spent_s: float) -> int:
+    now = rows_by_rank(status)
     stayed = [rank for rank in before if rank not in now or now[rank]["worker"] == before[rank]]
     for rank in before:
         if rank not in stayed:

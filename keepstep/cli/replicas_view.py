@@ -12,7 +12,7 @@ from rich.table import Table
 from keepstep.core.replicas.formatting import numbers, size
 from keepstep.core.replicas.table import PER_RANK
 
-MOST_SHOWN = 16
+MAX_ROWS = 16
 
 
 def show(table: Mapping[str, Any]) -> None:
@@ -24,7 +24,7 @@ def show(table: Mapping[str, Any]) -> None:
     console.print(_parts(table))
     console.print(_shards(table))
     if table["alone"]:
-        console.print(_alone(table))
+        console.print(_unreplicated(table))
 
 
 def _table(title: str, columns: Sequence[tuple[str, str]]) -> Table:
@@ -60,7 +60,7 @@ def _shards(table: Mapping[str, Any]) -> Table:
         [("ranks", "left"), ("copies", "right"), ("bytes", "right"), ("nodes", "left"), ("hashes", "left"),
          ("what", "left")],
     )  # fmt: skip
-    for row in table["shards"][:MOST_SHOWN]:
+    for row in table["shards"][:MAX_ROWS]:
         more = len(row["nodes"]) - 4
         where = ", ".join(row["nodes"][:4]) + (f" and {more} more" if more > 0 else "")
         if row["racks"]:
@@ -68,21 +68,21 @@ def _shards(table: Mapping[str, Any]) -> Table:
         drawn.add_row(
             numbers(row["ranks"]), str(row["copies"]), size(row["bytes"]), where, row["check"], row["place"]
         )
-    left = table["shard_count"] - min(MOST_SHOWN, len(table["shards"]))
+    left = table["shard_count"] - min(MAX_ROWS, len(table["shards"]))
     if left:
         drawn.caption = f"and {left} more shards (--json shows them)"
     return drawn
 
 
-def _alone(table: Mapping[str, Any]) -> Table:
+def _unreplicated(table: Mapping[str, Any]) -> Table:
     drawn = _table(
         "without a replica",
         [("bytes per rank", "right"), ("ranks", "right"), ("backed up by", "left"), ("part", "left"), ("name", "left")],
     )  # fmt: skip
-    for row in table["alone"][:MOST_SHOWN]:
+    for row in table["alone"][:MAX_ROWS]:
         kept = "state records" if row["kept"] == "records" else "nothing"
         drawn.add_row(size(row["bytes"]), str(row["ranks"]), kept, row["part"], row["name"])
-    left = table["alone_left_out"] + max(0, len(table["alone"]) - MOST_SHOWN)
+    left = table["alone_left_out"] + max(0, len(table["alone"]) - MAX_ROWS)
     if left:
         drawn.caption = f"and {left} more"
     return drawn

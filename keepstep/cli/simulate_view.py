@@ -13,17 +13,17 @@ from keepstep.sim.fleet import Month
 from keepstep.sim.replay import SAYS, Replayed, rates
 from keepstep.tools.guarantee.view import percent
 
-SHOWN = 10  # maximum number of unresolved failures to list
+MAX_LISTED = 10  # maximum number of unresolved failures to list
 
 
-def json_body(month: Month, played: Replayed) -> dict[str, Any]:
-    every, supported = rates(played.failures)
+def json_body(month: Month, result: Replayed) -> dict[str, Any]:
+    every, supported = rates(result.failures)
     return {
         "gpus": month.ranks,
         "spares": month.spares,
         "rate_of_all": every.share,
         "rate_of_supported": supported.share,
-        "guarantee": played.guarantee.body(),
+        "guarantee": result.guarantee.body(),
         "failures": [
             {
                 **asdict(one.failure),
@@ -32,13 +32,13 @@ def json_body(month: Month, played: Replayed) -> dict[str, Any]:
                 "stalled_s": one.stalled_s,
                 "reason": one.reason,
             }
-            for one in played.failures
+            for one in result.failures
         ],
     }
 
 
-def show(month: Month, played: Replayed) -> None:
-    console, found = Console(), played.failures
+def show(month: Month, result: Replayed) -> None:
+    console, found = Console(), result.failures
     hows = [how for how in SAYS if any(one.how == how for one in found)]
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("cause")
@@ -56,20 +56,20 @@ def show(month: Month, played: Replayed) -> None:
                 f"{rate.resolved} of {rate.failures} {of} lost no committed step: {percent(rate.share)}",
                 soft_wrap=True,
             )
-    told = played.guarantee.body()
+    totals = result.guarantee.body()
     console.print(
-        f"`keepstep guarantee report` would count {told['resolved']} of {told['failures']} incidents as resolved, and "
-        f"{told['resolved_supported']} of {told['supported_failures']} supported ones: {percent(told['rate_of_supported'])}",
+        f"`keepstep guarantee report` would count {totals['resolved']} of {totals['failures']} incidents as resolved, and "
+        f"{totals['resolved_supported']} of {totals['supported_failures']} supported ones: {percent(totals['rate_of_supported'])}",
         soft_wrap=True,
     )
     lost = [one for one in found if not one.kept and one.how not in ("down", "nothing")]
-    for one in lost[:SHOWN]:
+    for one in lost[:MAX_LISTED]:
         console.print(
             f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {SAYS[one.how]} ({one.reason})",
             markup=False,
         )
-    if len(lost) > SHOWN:
-        console.print(f"and {len(lost) - SHOWN} more (--json lists them all)")
+    if len(lost) > MAX_LISTED:
+        console.print(f"and {len(lost) - MAX_LISTED} more (--json lists them all)")
     console.print(
         "The decisions come from the real controller. The simulation assumes the recovery and repair "
         "times given in the options, that every recovery succeeds, and that silent corruption is "

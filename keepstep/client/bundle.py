@@ -17,42 +17,40 @@ from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
 from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.client.job import Job, JobElsewhere, NoAnswer, fetch
-from keepstep.client.views.incident import story
+from keepstep.client.job import Job, NoAnswer, RemoteJob, fetch
+from keepstep.client.views.incident import format_incident
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 
-MAX_NODE_ANSWER_BYTES = 32 << 20
+MAX_NODE_ARCHIVE_BYTES = 32 << 20
 NODE_TIMEOUT_S = 30.0
 
 
 def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> str:
     """Write the archive and return a summary for the user. Raises UsageError if it cannot be written."""
     number = int(incident["number"])
-    collected = _Collected(run, incident)
+    collected = _Collector(run, incident)
     address = run.address()
     redactor = Redactor(*([address.token] if address else []))
     redactor.learn(os.environ)
-    summary = redactor.clean_text(story(incident) + "\n")
-    told_by_ledger = json.loads(redactor.clean_text(json.dumps(incident)))
+    summary = redactor.clean_text(format_incident(incident) + "\n")
+    redacted = json.loads(redactor.clean_text(json.dumps(incident)))
     draft = out.with_name(f".{out.name}.{os.getpid()}")
     try:
-        left_out = bundle.write_bundle(
-            draft, f"incident-{number}", summary, told_by_ledger, collected.parts()
-        )
+        left_out = bundle.write_bundle(draft, f"incident-{number}", summary, redacted, collected.parts())
         os.chmod(draft, 0o600)
         draft.rename(out)
     except OSError as error:
         draft.unlink(missing_ok=True)
         raise UsageError(f"cannot write {out}: {error.strerror or error}") from None
-    told = [f"{out}: incident {number}, diagnostics from {_listed(collected.nodes)}"]
-    told += [f"  missing {node}: {why}" for node, why in collected.missing.items()]
+    lines = [f"{out}: incident {number}, diagnostics from {_format_nodes(collected.nodes)}"]
+    lines += [f"  missing {node}: {why}" for node, why in collected.missing.items()]
     if left_out:
-        told.append(f"  {len(left_out)} files did not fit (listed in LEFT_OUT.txt)")
-    return "\n".join(told)
+        lines.append(f"  {len(left_out)} files did not fit (listed in LEFT_OUT.txt)")
+    return "\n".join(lines)
 
 
-class _Collected:
+class _Collector:
     """Fetches each node's files in turn and records which nodes are missing."""
 
     def __init__(self, run: Job, incident: Mapping[str, Any]) -> None:
@@ -60,57 +58,57 @@ class _Collected:
         self.missing: dict[str, str] = {}
         self._run = run
         self._number = int(incident["number"])
-        told = (incident.get("gathered") or {}).get("nodes") or []
-        self._told = {str(node["node"]): node for node in told}
-        here = None if isinstance(run, JobElsewhere) else bundle.incident_folder(run.path, self._number)
+        reports = (incident.get("gathered") or {}).get("nodes") or []
+        self._node_reports = {str(node["node"]): node for node in reports}
+        here = None if isinstance(run, RemoteJob) else bundle.incident_folder(run.path, self._number)
         local = (
             [folder.name for folder in here.iterdir() if folder.is_dir()] if here and here.is_dir() else []
         )
-        self._asked = list(dict.fromkeys([*(str(node["node"]) for node in told), *sorted(local)]))
+        self._node_names = list(dict.fromkeys([*(str(node["node"]) for node in reports), *sorted(local)]))
 
     def parts(self) -> Iterator[tuple[str, bytes, float]]:
-        for node in self._asked:
+        for node in self._node_names:
             try:
-                for name, data, modified_s in bundle.unpack_node(self._of_node(node)):
+                for name, data, modified_s in bundle.unpack_node(self._fetch_node(node)):
                     yield f"{node}/{name}", data, modified_s
                 self.nodes.append(node)
             except (NoAnswer, OSError, tarfile.TarError, EOFError) as error:
                 self.missing[node] = str(error)
 
-    def _left_there(self, node: str) -> str:
+    def _location_hint(self, node: str) -> str:
         """Explain where the diagnostics of a node that cannot be queried are."""
-        if why := self._told.get(node, {}).get("error"):
+        if why := self._node_reports.get(node, {}).get("error"):
             return f"it saved no diagnostics ({why})"
         folder = bundle.node_folder(Path(), self._number, node)
         return f"its diagnostics are on that node, in {folder}/ of its run directory"
 
-    def _brought_here(self, run: RunDirectory, node: str) -> bytes:
+    def _saved_copy(self, run: RunDirectory, node: str) -> bytes:
         """Return the copy that the controller saved before the node left."""
         try:
             return run.evidence_of(self._number, node).read_bytes()
         except FileNotFoundError:
-            raise NoAnswer(self._left_there(node)) from None
+            raise NoAnswer(self._location_hint(node)) from None
 
-    def _of_node(self, node: str) -> bytes:
+    def _fetch_node(self, node: str) -> bytes:
         """Read a node's archive locally (one node, or a shared directory), or else through the controller."""
         address = self._run.address()
-        if not isinstance(self._run, JobElsewhere):
+        if not isinstance(self._run, RemoteJob):
             try:
                 return bundle.pack_node(self._run.path, self._number, node)
             except FileNotFoundError:
                 if address is None:
-                    return self._brought_here(self._run, node)
+                    return self._saved_copy(self._run, node)
         assert address is not None
         path = f"/api/incidents/{self._number}/evidence/{quote(node, safe='')}"
         try:
-            return fetch(address, path, MAX_NODE_ANSWER_BYTES, NODE_TIMEOUT_S)
+            return fetch(address, path, MAX_NODE_ARCHIVE_BYTES, NODE_TIMEOUT_S)
         except NoAnswer as error:
-            if self._told.get(node, {}).get("folder") is None:
+            if self._node_reports.get(node, {}).get("folder") is None:
                 raise
-            raise NoAnswer(f"{error}; {self._left_there(node)}") from None
+            raise NoAnswer(f"{error}; {self._location_hint(node)}") from None
 
 
-def _listed(nodes: list[str]) -> str:
+def _format_nodes(nodes: list[str]) -> str:
     if not nodes:
         return "no node (ledger data only)"
     return ", ".join(nodes) if len(nodes) <= 8 else f"{len(nodes)} nodes"

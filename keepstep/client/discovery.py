@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.client.connect import page_of
-from keepstep.config.auth import Trust
+from keepstep.client.connect import http_url
+from keepstep.config.auth import Credentials
 from keepstep.controller.failover import take_seats
 from keepstep.core.failover.election import Council
 from keepstep.core.failover.messages import ControllerMoved, LeaderQuery
@@ -19,7 +19,7 @@ from keepstep.ledger.store import Entry
 CALL_TIMEOUT_S = 2.0
 
 
-def council_in(entries: Sequence[Entry]) -> Council:
+def quorum_from_ledger(entries: Sequence[Entry]) -> Council:
     """Rebuild the failover membership from ledger entries."""
     council = Council()
     for entry in entries:
@@ -29,7 +29,7 @@ def council_in(entries: Sequence[Entry]) -> Council:
     return council
 
 
-def peers_in(entries: Sequence[Entry]) -> dict[str, str]:
+def peers_from_ledger(entries: Sequence[Entry]) -> dict[str, str]:
     """Return each agent's listening address by node, from ledger entries."""
     found = {}
     for entry in entries:
@@ -39,43 +39,45 @@ def peers_in(entries: Sequence[Entry]) -> dict[str, str]:
     return found
 
 
-def who_goes_on(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
+def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
     """Return the failover fields of the status of an unresponsive controller.
 
-    `heirs` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
+    `fields` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
     knows it.
     """
-    council = council_in(entries)
+    council = quorum_from_ledger(entries)
     if len(council.deputies) < 2:
         return {}
-    heirs = {"heirs": list(council.deputies), "goes_on_at": None}
+    fields = {"heirs": list(council.deputies), "goes_on_at": None}
     try:
         left = run.address(dead=True)
     except NotForYou:
-        return heirs
+        return fields
     if left is None:
-        return heirs
-    found = successor_in(entries, council, left.job, Trust(token=left.token, tls=left.tls))
-    return heirs if found is None else {**heirs, "goes_on_at": page_of(found.url)}
+        return fields
+    found = successor_from_ledger(entries, council, left.job, Credentials(token=left.token, tls=left.tls))
+    return fields if found is None else {**fields, "goes_on_at": http_url(found.url)}
 
 
-def successor_in(
-    entries: Sequence[Entry], council: Council, job: str, trust: Trust
+def successor_from_ledger(
+    entries: Sequence[Entry], council: Council, job: str, trust: Credentials
 ) -> ControllerMoved | None:
     """Ask the followers listed in a ledger for a newer controller."""
-    peers = peers_in(entries)
-    asked = [peers.get(name, "") for name in council.deputies]
-    return asyncio.run(find_successor(asked, job, council.term, trust))
+    peers = peers_from_ledger(entries)
+    addresses = [peers.get(name, "") for name in council.deputies]
+    return asyncio.run(find_successor(addresses, job, council.term, trust))
 
 
-async def find_successor(peers: Sequence[str], job: str, term: int, trust: Trust) -> ControllerMoved | None:
+async def find_successor(
+    peers: Sequence[str], job: str, term: int, trust: Credentials
+) -> ControllerMoved | None:
     """Return the newest controller with a term above `term` that one of the peers knows, if any."""
     answers = await asyncio.gather(*(call_agent(peer, LeaderQuery(job=job), trust) for peer in peers))
     known = [one for one in answers if isinstance(one, ControllerMoved) and one.url and one.term > term]
     return max(known, key=lambda one: one.term, default=None)
 
 
-async def call_agent(peer: str, message: object, trust: Trust) -> object:
+async def call_agent(peer: str, message: object, trust: Credentials) -> object:
     """Send a message to an agent and return its reply, or None if it cannot be reached."""
     if not peer or trust.token is None:
         return None

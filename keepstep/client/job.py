@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.connect import connection_to, page_of
+from keepstep.client.connect import connection_to, http_url
 from keepstep.config.addresses import parse_join
 from keepstep.core.replicas.rules import past_replicas
 from keepstep.errors import KeepstepError, UsageError
@@ -23,8 +23,8 @@ from keepstep.ledger.rundir import Address, NotForYou, RunDirectory, newest_run
 from keepstep.ledger.status import past_status
 from keepstep.ledger.store import Entry, LedgerReader
 
-ASK_TIMEOUT_S = 5.0
-MAX_ANSWER_BYTES = 64 << 20
+REQUEST_TIMEOUT_S = 5.0
+MAX_RESPONSE_BYTES = 64 << 20
 WATCH_INTERVAL_S = 0.5
 
 Warn = Callable[[str], None]  # shows a one-line message to the user
@@ -35,7 +35,7 @@ class NoAnswer(KeepstepError):  # noqa: N818  # an expected outcome: the job may
 
 
 @dataclass(frozen=True, slots=True)
-class JobElsewhere:
+class RemoteJob:
     """A running job that is known only by its controller's address, with no local files."""
 
     where: Address
@@ -48,7 +48,7 @@ class JobElsewhere:
         return self.where.url
 
 
-Job = RunDirectory | JobElsewhere
+Job = RunDirectory | RemoteJob
 
 
 def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False) -> RunDirectory:
@@ -71,7 +71,7 @@ def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False
         from keepstep.agent.control.failover import where_moved
 
         moved = where_moved(run.path)
-        where = "HOST:PORT" if moved is None else page_of(moved.url)
+        where = "HOST:PORT" if moved is None else http_url(moved.url)
         raise UsageError(
             f"{named} has no ledger, which is in the controller's run directory: from any node, use "
             f"`keepstep status --join {where} --token-file FILE`"
@@ -82,16 +82,18 @@ def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False
 def ask(address: Address, path: str) -> Any:
     """GET a JSON value from the controller, bypassing proxies. Raises NoAnswer."""
     try:
-        return json.loads(fetch(address, path, MAX_ANSWER_BYTES))
+        return json.loads(fetch(address, path, MAX_RESPONSE_BYTES))
     except ValueError as error:
         raise NoAnswer(f"the controller at {address.url} is not responding: {error}") from None
 
 
-def fetch(address: Address, path: str, limit: int, timeout_s: float = ASK_TIMEOUT_S) -> bytes:
+def fetch(address: Address, path: str, limit: int, timeout_s: float = REQUEST_TIMEOUT_S) -> bytes:
     """GET at most `limit` raw bytes from the controller. Raises NoAnswer."""
     status, data = _exchange(address, "GET", path, None, limit, timeout_s)
     if status != 200:
-        raise NoAnswer(f"the controller at {address.url} rejected the request: {_refusal(data) or status}")
+        raise NoAnswer(
+            f"the controller at {address.url} rejected the request: {_error_message(data) or status}"
+        )
     return data
 
 
@@ -109,9 +111,11 @@ def request(job: Job, path: str, body: Mapping[str, Any]) -> None:
     """POST to the job's controller. Raises UsageError if it rejects the request, or NoAnswer."""
     address = controller_of(job)
     data = json.dumps(body).encode()
-    status, answer = _exchange(address, "POST", path, data, MAX_ANSWER_BYTES, ASK_TIMEOUT_S)
+    status, answer = _exchange(address, "POST", path, data, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S)
     if status not in (200, 202):
-        raise UsageError(_refusal(answer) or f"the controller at {address.url} returned HTTP status {status}")
+        raise UsageError(
+            _error_message(answer) or f"the controller at {address.url} returned HTTP status {status}"
+        )
 
 
 def _exchange(
@@ -133,7 +137,7 @@ def _exchange(
         connection.close()
 
 
-def _refusal(data: bytes) -> str:
+def _error_message(data: bytes) -> str:
     try:
         value = json.loads(data)
     except ValueError:
@@ -158,22 +162,22 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
     Raises:
         NoAnswer: If a remote job does not respond.
     """
-    answer, entries, silence = _ask_or_read(job, "/api/status" + ("" if most is None else f"?most={most}"))
+    answer, entries, silence = _query_or_read(job, "/api/status" + ("" if most is None else f"?most={most}"))
     if answer is not None:
         return {**answer, "live": True, "run_dir": str(job)}
     status = {**past_status(entries), "live": False, "run_dir": str(job)}
     if status["state"] == "lost" and isinstance(job, RunDirectory):
         status |= {"state": "unreachable" if silence else "lost", "silence": silence, "again": job.again()}
         status |= {"ranks_beside": job.ranks_beside(), "ran_here": job.ran_here()}
-        from keepstep.client.discovery import who_goes_on  # slow: imports much of the controller
+        from keepstep.client.discovery import failover_status  # slow: loads much of the controller
 
-        status |= who_goes_on(job, entries)
+        status |= failover_status(job, entries)
     return status
 
 
 def incidents_of_run(job: Job) -> list[dict[str, Any]]:
     """Return all incidents, oldest first. Raises NoAnswer if a remote job does not respond."""
-    answer, entries, _ = _ask_or_read(job, "/api/incidents")
+    answer, entries, _ = _query_or_read(job, "/api/incidents")
     return IncidentBook.from_entries(entries).all() if answer is None else list(answer["incidents"])
 
 
@@ -182,13 +186,13 @@ def replicas_of(job: Job) -> dict[str, Any]:
 
     Raises NoAnswer if a remote job does not respond.
     """
-    answer, entries, _ = _ask_or_read(job, "/api/replicas")
+    answer, entries, _ = _query_or_read(job, "/api/replicas")
     if answer is not None:
         return {**answer, "live": True}
     return {**past_replicas((entry.kind, entry.value()) for entry in entries), "live": False}
 
 
-def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]:
+def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]:
     """Query the controller, and fall back to the ledger.
 
     Returns `(response, (), None)`, or `(None, ledger entries, reason)`. The reason says why a controller that
@@ -203,7 +207,7 @@ def _ask_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]
         try:
             return ask(address, path), (), None
         except NoAnswer as error:
-            if isinstance(job, JobElsewhere):
+            if isinstance(job, RemoteJob):
                 raise
             # It is exiting or unreachable, or its PID was reused. Fall back to the ledger.
             silence = str(error) + (f" (it was started on {address.host})" if address.host else "")
@@ -242,12 +246,12 @@ def find_incident(job: Job, number: int) -> dict[str, Any]:
     return incident
 
 
-def players_of(job: Job, node: str | None = None) -> dict[int, int]:
+def workers_by_rank(job: Job, node: str | None = None) -> dict[int, int]:
     """Return the current worker of each rank, optionally only for the ranks on `node`."""
-    players = players_in(status_of(job))
+    players = rows_by_rank(status_of(job))
     return {rank: row["worker"] for rank, row in players.items() if node in (None, row["node"])}
 
 
-def players_in(status: dict[str, Any]) -> dict[int, Any]:
+def rows_by_rank(status: dict[str, Any]) -> dict[int, Any]:
     """Return the worker rows of a status by rank, leaving out spares."""
     return {row["rank"]: row for row in status["workers"] if row["rank"] is not None}

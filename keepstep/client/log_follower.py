@@ -12,110 +12,105 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from keepstep.agent.logs.reader import Line, Query, workers_with_logs
-from keepstep.client.job import Job, JobElsewhere, NoAnswer, Warn, status_of
-from keepstep.client.log_query import left_behind, nodes_now, tell_elsewhere, tell_missing
-from keepstep.client.logs import Story, Stream, from_files, from_node
+from keepstep.client.job import Job, NoAnswer, RemoteJob, Warn, status_of
+from keepstep.client.log_query import live_nodes, open_saved_tails, warn_failed_streams, warn_remote_logs
+from keepstep.client.logs import MergedLog, Stream, from_files, from_node
 from keepstep.config.settings import SETTINGS_BY_KEY
 
 INTERVAL_S = 0.5
-AWAY_INTERVAL_S = 2.0  # longer, because each poll reads the whole ledger
+DOWN_INTERVAL_S = 2.0  # longer, because each poll reads the whole ledger
 # How long to wait for a missing controller. By default, agents run this long without one.
-AWAY_LIMIT_S: float = SETTINGS_BY_KEY["isolation_timeout"].default
-NOTHING_LEFT_LIMIT_S = 5.0  # for a job that exited with its controller, whose last entry may be pending
-ELSEWHERE_LIMIT_S = 60.0  # for a remote job, which has probably ended but has no local ledger to say so
+DOWN_TIMEOUT_S: float = SETTINGS_BY_KEY["isolation_timeout"].default
+DEAD_JOB_TIMEOUT_S = 5.0  # for a job that exited with its controller, whose last entry may be pending
+REMOTE_TIMEOUT_S = 60.0  # for a remote job, which has probably ended but has no local ledger to say so
 
 
-class Follower:
+class LogFollower:
     """Passes each log line of a job to `show` exactly once."""
 
-    def __init__(self, found: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
-        self._found = found
+    def __init__(self, job: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
+        self._job = job
         self._query = query
         self._show = show
         self._warn = warn
         self._nodes: dict[str, Stream] = {}
-        self._files = None if isinstance(found, JobElsewhere) else Stream("", from_files(found.path, query))
-        self._story = Story([self._files] if self._files is not None else [])
+        self._files = None if isinstance(job, RemoteJob) else Stream("", from_files(job.path, query))
+        self._merged = MergedLog([self._files] if self._files is not None else [])
         self._missing: set[str] = set()  # nodes that failed in the last poll
-        self._away_since_s: float | None = None
+        self._down_since_s: float | None = None
 
     def run(self) -> None:
         """Follow the logs until the job ends. Raises NoAnswer if its controller does not come back."""
         while True:
-            status = self._look()  # query first, so that lines written before the end are still shown
+            status = self._poll_status()  # query first, so that lines written before the end are still shown
             live = status is not None and status["live"]
             if status is not None and live:
-                self._welcome(status)
+                self._add_new_nodes(status)
             if live or not self._nodes:  # reading through an unresponsive controller would block
-                for line in self._story.lines():
+                for line in self._merged.lines():
                     self._show(line)
             over = status is not None and status["exit_code"] is not None
-            if over and (isinstance(self._found, JobElsewhere) or not live):
+            if over and (isinstance(self._job, RemoteJob) or not live):
                 self._show_rest()
                 return
             if live:
-                self._away_since_s = None
-                self._tell_failed()
-            elif self._gives_up(status):
+                self._down_since_s = None
+                self._warn_failed()
+            elif self._should_stop(status):
                 return
-            time.sleep(INTERVAL_S if live else AWAY_INTERVAL_S)
+            time.sleep(INTERVAL_S if live else DOWN_INTERVAL_S)
 
-    def _look(self) -> Mapping[str, Any] | None:
+    def _poll_status(self) -> Mapping[str, Any] | None:
         try:
-            return status_of(self._found, most=1)
+            return status_of(self._job, most=1)
         except NoAnswer:
             return None
 
-    def _welcome(self, status: Mapping[str, Any]) -> None:
+    def _add_new_nodes(self, status: Mapping[str, Any]) -> None:
         """Add a stream for each new node. A single node that logs to this directory needs none."""
-        nodes = nodes_now(status)
-        if (
-            not isinstance(self._found, JobElsewhere)
-            and len(nodes) == 1
-            and workers_with_logs(self._found.path)
-        ):
+        nodes = live_nodes(status)
+        if not isinstance(self._job, RemoteJob) and len(nodes) == 1 and workers_with_logs(self._job.path):
             return
         for node in nodes:
             if node not in self._nodes and self._query.node in (None, node):
-                stream = self._nodes[node] = Stream(node, from_node(self._found, node, self._query))
+                stream = self._nodes[node] = Stream(node, from_node(self._job, node, self._query))
                 if self._files is not None:  # its logs may be local, and already shown
                     stream.cursors = dict(self._files.cursors)
-                self._story.add(stream)
+                self._merged.add(stream)
 
-    def _tell_failed(self) -> None:
+    def _warn_failed(self) -> None:
         failed = {name for name, stream in self._nodes.items() if stream.failed}
-        tell_missing([self._nodes[name] for name in sorted(failed - self._missing)], self._warn)
+        warn_failed_streams([self._nodes[name] for name in sorted(failed - self._missing)], self._warn)
         self._missing = failed
 
-    def _gives_up(self, status: Mapping[str, Any] | None) -> bool:
+    def _should_stop(self, status: Mapping[str, Any] | None) -> bool:
         """Warn once that the controller is down. Return True, or raise NoAnswer, when it is time to stop."""
         now_s = time.monotonic()
-        if self._away_since_s is None:
-            self._away_since_s = now_s
+        if self._down_since_s is None:
+            self._down_since_s = now_s
             self._warn("the controller is unavailable: output will resume when it is back")
-        away_s = now_s - self._away_since_s
+        down_s = now_s - self._down_since_s
         if status is None:
-            if away_s >= ELSEWHERE_LIMIT_S:
+            if down_s >= REMOTE_TIMEOUT_S:
                 self._show_rest()
-            return away_s >= ELSEWHERE_LIMIT_S
-        if status["state"] == "lost" and status["again"] is None and away_s >= NOTHING_LEFT_LIMIT_S:
-            raise NoAnswer(f"the controller of {self._found} died, and the job with it: no end was recorded")
-        if away_s >= AWAY_LIMIT_S:
+            return down_s >= REMOTE_TIMEOUT_S
+        if status["state"] == "lost" and status["again"] is None and down_s >= DEAD_JOB_TIMEOUT_S:
+            raise NoAnswer(f"the controller of {self._job} died, and the job with it: no end was recorded")
+        if down_s >= DOWN_TIMEOUT_S:
             raise NoAnswer(
-                f"the controller of {self._found} has been unavailable for {away_s:.0f} s: see "
-                "keepstep status"
+                f"the controller of {self._job} has been unavailable for {down_s:.0f} s: see keepstep status"
             )
         return False
 
     def _show_rest(self) -> None:
         """Show the remaining local lines of an ended job, including unterminated ones."""
-        if isinstance(self._found, JobElsewhere):
-            self._warn(f"{self._found} stopped responding: its last lines are in the run directories")
+        if isinstance(self._job, RemoteJob):
+            self._warn(f"{self._job} stopped responding: its last lines are in the run directories")
             return
-        last = Stream("", from_files(self._found.path, dataclasses.replace(self._query, whole=False)))
-        last.cursors = self._story.cursors()
-        brought = [] if self._nodes else left_behind(self._found, self._query, self._warn)
-        for line in Story([last, *brought]).lines():
+        last = Stream("", from_files(self._job.path, dataclasses.replace(self._query, whole=False)))
+        last.cursors = self._merged.cursors()
+        tails = [] if self._nodes else open_saved_tails(self._job, self._query, self._warn)
+        for line in MergedLog([last, *tails]).lines():
             self._show(line)
         if self._nodes:  # their lines were streamed already
-            tell_elsewhere(self._found, self._query, self._warn, "possibly missing the last lines of")
+            warn_remote_logs(self._job, self._query, self._warn, "possibly missing the last lines of")

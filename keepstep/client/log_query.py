@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from keepstep.agent.logs.reader import Query, read_roles, workers_with_logs
-from keepstep.client.job import Job, JobElsewhere, Warn, status_of
-from keepstep.client.logs import Stream, brought_here, from_files, from_node, nodes_told
+from keepstep.client.job import Job, RemoteJob, Warn, status_of
+from keepstep.client.logs import Stream, from_files, from_node, nodes_in_ledger, saved_tails
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 
@@ -19,8 +19,8 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 def parse_since(text: str, now_s: float) -> int:
     """Parse --since into Unix time in nanoseconds. Raises UsageError."""
-    if found := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
-        return int((now_s - float(found[1]) * _UNITS[found[2]]) * 1e9)
+    if job := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
+        return int((now_s - float(job[1]) * _UNITS[job[2]]) * 1e9)
     try:
         if re.fullmatch(r"\d\d:\d\d(:\d\d)?", text):
             today = datetime.datetime.fromtimestamp(now_s).date().isoformat()
@@ -36,99 +36,99 @@ def parse_since(text: str, now_s: float) -> int:
     return int(moment.timestamp() * 1e9)
 
 
-def check_query(found: Job, query: Query) -> None:
+def check_query(job: Job, query: Query) -> None:
     """Raise UsageError if the query names a rank or node that the job does not have."""
-    if not isinstance(found, JobElsewhere) and found.is_a_nodes:
-        _check_node(found, query)
+    if not isinstance(job, RemoteJob) and job.is_a_nodes:
+        _check_node(job, query)
         return
-    status = status_of(found)
+    status = status_of(job)
     if query.rank is not None and query.rank >= status["world_size"]:
         raise UsageError(f"there is no rank {query.rank}: the job has {status['world_size']}")
-    nodes = _nodes_of(found, status)
+    nodes = _nodes_of(job, status)
     if query.node is not None and nodes and query.node not in nodes:
         raise UsageError(f"there is no node {query.node}: the job has {', '.join(nodes)}")
 
 
-def _check_node(found: RunDirectory, query: Query) -> None:
+def _check_node(job: RunDirectory, query: Query) -> None:
     """Validate a query against a node's run directory, which has only logs and no ledger."""
     if query.whole:
         raise UsageError(
-            f"{found} is a node's run directory, which does not record the end of the job: follow the "
+            f"{job} is a node's run directory, which does not record the end of the job: follow the "
             "logs through the controller (keepstep logs -f --join HOST:PORT --token-file FILE)"
         )
-    roles = [role for worker in workers_with_logs(found.path) for role in read_roles(found.path, worker)]
+    roles = [role for worker in workers_with_logs(job.path) for role in read_roles(job.path, worker)]
     nodes = sorted({role.node for role in roles if role.node})
     if query.node is not None and nodes and query.node not in nodes:
-        raise UsageError(f"{found} has no logs of node {query.node}, only those of {', '.join(nodes)}")
+        raise UsageError(f"{job} has no logs of node {query.node}, only those of {', '.join(nodes)}")
     if query.rank is not None and all(role.rank != query.rank for role in roles):
-        raise UsageError(f"{found} has no logs of rank {query.rank}: no worker on this node has run it")
+        raise UsageError(f"{job} has no logs of rank {query.rank}: no worker on this node has run it")
 
 
-def _nodes_of(found: Job, status: Mapping[str, Any]) -> list[str]:
-    if not status["live"] and not isinstance(found, JobElsewhere):
-        return list(nodes_told(found))
-    return nodes_now(status)
+def _nodes_of(job: Job, status: Mapping[str, Any]) -> list[str]:
+    if not status["live"] and not isinstance(job, RemoteJob):
+        return list(nodes_in_ledger(job))
+    return live_nodes(status)
 
 
-def nodes_now(status: Mapping[str, Any]) -> list[str]:
+def live_nodes(status: Mapping[str, Any]) -> list[str]:
     """Return the nodes of a running job."""
-    told = [node["node"] for node in status.get("nodes") or ()]
-    return list(dict.fromkeys([*told, *(row["node"] for row in status["workers"] if row["node"])]))
+    listed = [node["node"] for node in status.get("nodes") or ()]
+    return list(dict.fromkeys([*listed, *(row["node"] for row in status["workers"] if row["node"])]))
 
 
-def open_streams(found: Job, query: Query, warn: Warn) -> list[Stream]:
+def open_streams(job: Job, query: Query, warn: Warn) -> list[Stream]:
     """Read through the controller if the job is running and has remote nodes; otherwise read local files."""
-    if isinstance(found, JobElsewhere) or not found.is_a_nodes:
-        status = status_of(found)
-        nodes = nodes_now(status)
+    if isinstance(job, RemoteJob) or not job.is_a_nodes:
+        status = status_of(job)
+        nodes = live_nodes(status)
         if status["live"] and (
-            len(nodes) > 1 or isinstance(found, JobElsewhere) or not workers_with_logs(found.path)
+            len(nodes) > 1 or isinstance(job, RemoteJob) or not workers_with_logs(job.path)
         ):
             wanted = [node for node in nodes if query.node in (None, node)]
-            return [Stream(node, from_node(found, node, query)) for node in wanted]
-        assert not isinstance(found, JobElsewhere)  # status_of raises for an unresponsive remote job
+            return [Stream(node, from_node(job, node, query)) for node in wanted]
+        assert not isinstance(job, RemoteJob)  # status_of raises for an unresponsive remote job
         if not status["live"]:
-            return [Stream("", from_files(found.path, query)), *left_behind(found, query, warn)]
-    return [Stream("", from_files(found.path, query))]
+            return [Stream("", from_files(job.path, query)), *open_saved_tails(job, query, warn)]
+    return [Stream("", from_files(job.path, query))]
 
 
-def left_behind(found: RunDirectory, query: Query, warn: Warn) -> list[Stream]:
+def open_saved_tails(job: RunDirectory, query: Query, warn: Warn) -> list[Stream]:
     """Return the saved last lines of remote nodes, and warn about logs that are partial or missing."""
-    brought = brought_here(found, query)
-    if brought:
+    tails = saved_tails(job, query)
+    if tails:
         warn(
-            f"only the last lines of {_named([stream.name for stream in brought])} are available here: "
+            f"only the last lines of {_format_nodes([stream.name for stream in tails])} are available here: "
             "the full logs are in each node's own run directory (view them with keepstep logs DIR)"
         )
-    tell_elsewhere(found, query, warn, brought=[stream.name for stream in brought])
-    return brought
+    warn_remote_logs(job, query, warn, tails=[stream.name for stream in tails])
+    return tails
 
 
-def tell_elsewhere(
-    found: RunDirectory,
+def warn_remote_logs(
+    job: RunDirectory,
     query: Query,
     warn: Warn,
-    lacking: str = "missing the logs of",
-    brought: Collection[str] = (),
+    prefix: str = "missing the logs of",
+    tails: Collection[str] = (),
 ) -> None:
     """Warn about nodes that have no local logs and cannot be queried because no controller is running."""
-    away = [
+    remote = [
         node
-        for node, here in nodes_told(found).items()
-        if not here and query.node in (None, node) and node not in brought
+        for node, here in nodes_in_ledger(job).items()
+        if not here and query.node in (None, node) and node not in tails
     ]
-    if away:
+    if remote:
         warn(
-            f"{lacking} {_named(away)}, since no controller is running: they are in each node's own "
+            f"{prefix} {_format_nodes(remote)}, since no controller is running: they are in each node's own "
             "run directory (view them with keepstep logs DIR)"
         )
 
 
-def _named(nodes: Sequence[str]) -> str:
+def _format_nodes(nodes: Sequence[str]) -> str:
     return ", ".join(nodes[:MAX_NODES_NAMED]) + (", ..." if len(nodes) > MAX_NODES_NAMED else "")
 
 
-def tell_missing(streams: Iterable[Stream], warn: Warn) -> None:
+def warn_failed_streams(streams: Iterable[Stream], warn: Warn) -> None:
     """Warn about each stream that failed, with the reason."""
     for stream in streams:
         if stream.failed:

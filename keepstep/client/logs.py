@@ -19,8 +19,8 @@ from keepstep.client.job import Job, NoAnswer, fetch
 from keepstep.ledger.rundir import NotForYou, RunDirectory
 from keepstep.ledger.store import LedgerReader
 
-ANSWER_TIMEOUT_S = 20.0
-MAX_ANSWER_BYTES = 16 << 20
+REQUEST_TIMEOUT_S = 20.0
+MAX_RESPONSE_BYTES = 16 << 20
 
 Read = Callable[[dict[str, int]], Batch]
 
@@ -34,7 +34,7 @@ def from_files(run_dir: Path, query: Query) -> Read:
     return lambda cursors: read_batch(run_dir, query, cursors)
 
 
-def nodes_told(run: RunDirectory) -> dict[str, bool]:
+def nodes_in_ledger(run: RunDirectory) -> dict[str, bool]:
     """Return every node that has had a worker, mapped to whether `run` holds any of its logs."""
     here = set(workers_with_logs(run.path))
     nodes: dict[str, bool] = {}
@@ -54,7 +54,7 @@ def from_node(job: Job, node: str, query: Query) -> Read:
         about = json.dumps({**dataclasses.asdict(query), "cursors": cursors})
         path = f"/api/nodes/{quote(node, safe='')}/logs?about={quote(about)}"
         try:
-            value: Any = json.loads(fetch(address, path, MAX_ANSWER_BYTES, ANSWER_TIMEOUT_S))
+            value: Any = json.loads(fetch(address, path, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S))
             lines = [Line.from_list(line) for line in value["lines"]]
             after = {str(name): int(at) for name, at in value["cursors"].items()}
             return Batch(lines, after, bool(value["more"]))
@@ -64,12 +64,12 @@ def from_node(job: Job, node: str, query: Query) -> Read:
     return read
 
 
-def brought_here(run: RunDirectory, query: Query) -> list[Stream]:
+def saved_tails(run: RunDirectory, query: Query) -> list[Stream]:
     """Return streams of the remote nodes' last lines, which the controller saved when the job ended."""
-    away = [node for node, here in nodes_told(run).items() if not here and query.node in (None, node)]
+    remote = [node for node, here in nodes_in_ledger(run).items() if not here and query.node in (None, node)]
     return [
         Stream(node, _from_last_lines(path, query))
-        for node in away
+        for node in remote
         if (path := run.last_lines_of(node)).exists()
     ]
 
@@ -112,7 +112,7 @@ class Stream:
                 return
 
 
-class Story:
+class MergedLog:
     """Merges several streams by time, without duplicates.
 
     Nodes that share a run directory return the same lines. Each worker's lines are therefore taken from one
@@ -121,19 +121,19 @@ class Story:
 
     def __init__(self, streams: list[Stream]) -> None:
         self._streams = list(streams)
-        self._tellers: dict[int, Stream] = {}  # by worker
+        self._owners: dict[int, Stream] = {}  # by worker
 
     def add(self, stream: Stream) -> None:
         self._streams.append(stream)
 
     def lines(self) -> Iterator[Line]:
         """Yield the lines that are available now, in time order."""
-        told = heapq.merge(*map(_signed, self._streams), key=lambda entry: entry[0].time_ns)
-        for line, stream in told:
-            teller = self._tellers.get(line.worker)
-            if teller is None or teller.failed:
-                teller = self._tellers[line.worker] = stream
-            if teller is stream:
+        merged = heapq.merge(*map(_with_stream, self._streams), key=lambda entry: entry[0].time_ns)
+        for line, stream in merged:
+            owner = self._owners.get(line.worker)
+            if owner is None or owner.failed:
+                owner = self._owners[line.worker] = stream
+            if owner is stream:
                 yield line
 
     def cursors(self) -> dict[str, int]:
@@ -141,11 +141,11 @@ class Story:
         found: dict[str, int] = {}
         for stream in self._streams:
             for name, at in stream.cursors.items():  # "3.stdout"
-                if self._tellers.get(int(name.partition(".")[0]), stream) is stream:
+                if self._owners.get(int(name.partition(".")[0]), stream) is stream:
                     found[name] = at
         return found
 
 
-def _signed(stream: Stream) -> Iterator[tuple[Line, Stream]]:
+def _with_stream(stream: Stream) -> Iterator[tuple[Line, Stream]]:
     for line in stream.lines():
         yield line, stream

@@ -19,9 +19,9 @@ from keepstep.wire.tls import TlsFiles, check_files
 
 TOKEN_VARIABLE = "KEEPSTEP_JOB_TOKEN"
 FILE_VARIABLE = "KEEPSTEP_TOKEN_FILE"
-LEAST_CHARACTERS = 16
-MOST_CHARACTERS = 1024
-HOW_TO_MAKE_ONE = "(umask 077; openssl rand -base64 32 > token)"
+MIN_TOKEN_LENGTH = 16
+MAX_TOKEN_LENGTH = 1024
+CREATE_TOKEN_COMMAND = "(umask 077; openssl rand -base64 32 > token)"
 
 
 def find_token(
@@ -56,15 +56,15 @@ def read_secret(path: Path, what: str) -> str:
     try:
         # Check and read through one descriptor, so that the file cannot be swapped in between.
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), encoding="utf-8") as file:
-            about = os.fstat(file.fileno())
-            if not stat.S_ISREG(about.st_mode):
+            info = os.fstat(file.fileno())
+            if not stat.S_ISREG(info.st_mode):
                 raise UsageError(f"{what} {path} is not a regular file")
-            if about.st_mode & 0o077:
-                mode = stat.S_IMODE(about.st_mode)
+            if info.st_mode & 0o077:
+                mode = stat.S_IMODE(info.st_mode)
                 raise UsageError(f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}")
-            if about.st_uid not in (os.geteuid(), 0):
-                raise UsageError(f"{what} {path} belongs to another user (UID {about.st_uid})")
-            text = file.read(MOST_CHARACTERS + 3)
+            if info.st_uid not in (os.geteuid(), 0):
+                raise UsageError(f"{what} {path} belongs to another user (UID {info.st_uid})")
+            text = file.read(MAX_TOKEN_LENGTH + 3)
     except OSError as error:
         raise UsageError(f"{what} {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
@@ -76,29 +76,29 @@ def check_token(text: str, source: str) -> str:
     """Return the token without surrounding whitespace. Raises UsageError if it is too short or malformed."""
     token = text.strip()
     if not token:
-        raise UsageError(f"{source} is empty: create a token with {HOW_TO_MAKE_ONE}")
-    if len(token) < LEAST_CHARACTERS:
+        raise UsageError(f"{source} is empty: create a token with {CREATE_TOKEN_COMMAND}")
+    if len(token) < MIN_TOKEN_LENGTH:
         raise UsageError(
-            f"{source} has a token of {len(token)} characters, but at least {LEAST_CHARACTERS} are "
-            f"required: create one with {HOW_TO_MAKE_ONE}"
+            f"{source} has a token of {len(token)} characters, but at least {MIN_TOKEN_LENGTH} are "
+            f"required: create one with {CREATE_TOKEN_COMMAND}"
         )
-    if len(token) > MOST_CHARACTERS or not token.isascii() or not all(33 <= ord(c) < 127 for c in token):
+    if len(token) > MAX_TOKEN_LENGTH or not token.isascii() or not all(33 <= ord(c) < 127 for c in token):
         raise UsageError(
-            f"{source} must contain one line of at most {MOST_CHARACTERS} printable ASCII characters"
+            f"{source} must contain one line of at most {MAX_TOKEN_LENGTH} printable ASCII characters"
         )
     return token
 
 
-def token_is_missing(why: str) -> UsageError:
+def missing_token_error(why: str) -> UsageError:
     """Return an error that explains how to provide a token."""
     return UsageError(
-        f"{why} needs a token that all nodes share: create one with {HOW_TO_MAKE_ONE} and pass it to "
+        f"{why} needs a token that all nodes share: create one with {CREATE_TOKEN_COMMAND} and pass it to "
         f"every node as --token-file token (or {TOKEN_VARIABLE} in the environment)"
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trust:
+class Credentials:
     """A node's credentials. `token` is None if none was given, and `tls` is None without TLS."""
 
     token: str | None
@@ -108,26 +108,26 @@ class Trust:
         return f"Trust(token={'given' if self.token else None}, tls={self.tls})"
 
 
-def choose_trust(
+def resolve_credentials(
     given: Mapping[str, str | None], settings: Mapping[str, Any], environ: MutableMapping[str, str]
-) -> Trust:
+) -> Credentials:
     """Load and validate the credentials. Raises UsageError."""
     token = find_token(given.get("token_file"), settings["token_file"], environ)
-    return Trust(token=token, tls=choose_tls(settings))
+    return Credentials(token=token, tls=resolve_tls(settings))
 
 
-def choose_controller(
+def resolve_controller(
     given: Mapping[str, str | None], settings: Mapping[str, Any], environ: MutableMapping[str, str]
-) -> tuple[Endpoint, Trust]:
+) -> tuple[Endpoint, Credentials]:
     """Return the --join endpoint and its credentials, which always include a token. Raises UsageError."""
     try:
-        endpoint, tls_said = parse_join(given["join"] or "")
+        endpoint, url_uses_tls = parse_join(given["join"] or "")
     except ValueError as error:
         raise UsageError(f"--join {error}") from None
-    trust = choose_trust(given, settings, environ)
-    if tls_said and trust.tls is None:
+    trust = resolve_credentials(given, settings, environ)
+    if url_uses_tls and trust.tls is None:
         raise UsageError("an https URL in --join requires --tls-cert, --tls-key and --tls-ca")
-    if tls_said is False and trust.tls is not None:
+    if url_uses_tls is False and trust.tls is not None:
         raise UsageError("--join has an http URL, but --tls-cert enables TLS: use https://")
     if trust.token is None:
         raise UsageError(
@@ -137,7 +137,7 @@ def choose_controller(
     return endpoint, trust
 
 
-def choose_tls(settings: Mapping[str, Any]) -> TlsFiles | None:
+def resolve_tls(settings: Mapping[str, Any]) -> TlsFiles | None:
     """Return the TLS files, or None. TLS is mutual, so all three are required. Raises UsageError."""
     names = ("tls_cert", "tls_key", "tls_ca")
     missing = [name for name in names if settings[name] is None]

@@ -21,13 +21,13 @@ from keepstep.wire.messages import JobSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Estate:
+class FailoverState:
     """The failover state as read by the elected node.
 
     Attributes:
         council: The failover membership, with this node as the leader.
         policy: The health policy as TOML.
-        beside: The node whose agent and ranks exited with the previous controller; empty if it ran alone.
+        embedded_node: The node whose agent and ranks exited with the previous controller, if any.
         advertise: This node's address.
         port: The port on which the previous controller listened.
         gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
@@ -37,27 +37,27 @@ class Estate:
     spec: JobSpec
     settings: Mapping[str, str]
     policy: str
-    beside: str
+    embedded_node: str
     advertise: str
     port: int
     gone_since_s: float
     entries: Path
 
 
-def kit_of(
-    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, beside: str, port: int
+def build_failover_state(
+    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, embedded_node: str, port: int
 ) -> dict[str, Any]:
-    """Return the controller's part of the failover state as JSON values. See `Estate` for the arguments."""
+    """Return the controller's part of the failover state as JSON values. See `FailoverState`."""
     return {
         "spec": as_json(spec),
         "settings": dict(settings),
         "policy": write_policy(policy),
-        "beside": beside,
+        "beside": embedded_node,
         "port": port,
     }
 
 
-def read_estate(folder: Path) -> Estate:
+def read_failover_state(folder: Path) -> FailoverState:
     """Read the failover state that this node's agent wrote. Raises UsageError."""
     try:
         raw = json.loads((folder / ESTATE).read_text())
@@ -65,12 +65,12 @@ def read_estate(folder: Path) -> Estate:
         spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
             raise ValueError("invalid job spec")
-        return Estate(
+        return FailoverState(
             council=Council(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
             spec=spec,
             settings=dict(kit["settings"]),
             policy=str(kit["policy"]),
-            beside=str(kit["beside"]),
+            embedded_node=str(kit["beside"]),
             advertise=str(raw["advertise"]),
             port=int(kit["port"]),
             gone_since_s=float(raw["gone_since_s"]),

@@ -52,7 +52,7 @@ def _names(value: Any) -> str | None:
 
 
 # The keys of each [sources.NAME] table, with validators that return an error message or None.
-TABLE: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
+VALIDATORS: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
     "host": {},
     "kernel": {"file": _text, "gpus": _text},
     "nvml": {},
@@ -62,10 +62,10 @@ TABLE: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
     "slurm": {"node": _text},
     "kubernetes": {"url": _address, "file": _text, "node": _text},
 }
-assert set(TABLE) == set(SOURCES)
+assert set(VALIDATORS) == set(SOURCES)
 
 
-def choose_sources(
+def resolve_sources(
     settings: Mapping[str, Any],
     given: Mapping[str, str | None],
     environ: Mapping[str, str],
@@ -90,13 +90,13 @@ def _table(named: str | None, directory: Path) -> dict[str, dict[str, Any]]:
     if not isinstance(content, dict):
         raise UsageError(f"{path}: sources must be a table")
     for source, table in content.items():
-        if source not in TABLE:
+        if source not in VALIDATORS:
             raise UsageError(f"{path}: unknown source {source[:40]} in [sources]: {', '.join(SOURCES)}")
         if not isinstance(table, dict):
             raise UsageError(f"{path}: sources.{source} must be a table")
         for key, value in table.items():
-            if key not in TABLE[source]:
+            if key not in VALIDATORS[source]:
                 raise UsageError(f"{path}: unknown setting {key[:40]} in [sources.{source}]")
-            if (wrong := TABLE[source][key](value)) is not None:
+            if (wrong := VALIDATORS[source][key](value)) is not None:
                 raise UsageError(f"{path}: {key} in [sources.{source}] {wrong}")
     return content

@@ -14,9 +14,9 @@ from typing import Any, Literal
 
 from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
-from keepstep.config.auth import Trust, choose_controller, choose_trust, token_is_missing
-from keepstep.config.failover_state import Estate
-from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, choose_sources
+from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
+from keepstep.config.failover_state import FailoverState
+from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, resolve_sources
 from keepstep.config.node_rank import find_node_rank
 from keepstep.config.policy_file import read_policy
 from keepstep.config.script_check import Launch, check_script
@@ -27,7 +27,7 @@ from keepstep.config.settings import (
     failover_settings,
     resolve,
 )
-from keepstep.config.telemetry import Telemetry, choose_metrics, choose_telemetry
+from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.policy.rules import Policy
 from keepstep.core.replicas.formatting import counted
@@ -65,7 +65,7 @@ class NodeOptions:
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
     unranked: bool = False  # a launcher without a node rank; several may share one address
-    trust: Trust
+    trust: Credentials
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +77,7 @@ class RunOptions:
         endpoint: Where nodes reach the controller; None for a single-node job.
         bind: Where the controller listens.
         node: The options of the local agent; None if only the controller runs.
-        estate: The failover state, if this controller replaces a failed one.
+        failover_state: The failover state, if this controller replaces a failed one.
     """
 
     script: str
@@ -110,10 +110,10 @@ class RunOptions:
     preload: str
     tee: str
     redirects: str
-    trust: Trust
+    trust: Credentials
     telemetry: Telemetry
     node: NodeOptions | None
-    estate: Estate | None = None
+    failover_state: FailoverState | None = None
     hang_timeout_s: float | None
     replica_check_steps: int
     timeouts: Mapping[str, float]
@@ -125,7 +125,7 @@ class RunOptions:
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
 
     @property
-    def outlived(self) -> bool:
+    def workers_may_outlive(self) -> bool:
         """Whether workers may outlive this process, so that another controller can resume the job."""
         return self.node is None or self.endpoint is not None
 
@@ -135,7 +135,7 @@ class RunOptions:
         return self.node_rank > 0
 
 
-def choose(
+def resolve_run_options(
     given: Mapping[str, str | None],
     *,
     script: str | None,
@@ -156,19 +156,19 @@ def choose(
     if not controller_only:  # a controller's machine need not have the script
         check_script(script, launch)
     nnodes, per_node, spares = settings["nnodes"], settings["nproc_per_node"], settings["spares"]
-    endpoint, known_rank = (None, 0) if controller_only else _meeting(settings, given, nnodes, environ)
+    endpoint, known_rank = (None, 0) if controller_only else _rendezvous(settings, given, nnodes, environ)
     node_rank = 1 if known_rank is None else known_rank
     bind = settings["bind"] or endpoint or Endpoint(LOOPBACK, settings["controller_port"])
-    trust = choose_trust(given, settings, environ)
+    trust = resolve_credentials(given, settings, environ)
     if (
         trust.token is None
-        and (nnodes > 1 or not _stays_here(bind))
-        and not (controller_only and _stays_here(bind))
+        and (nnodes > 1 or not _is_local(bind))
+        and not (controller_only and _is_local(bind))
     ):
-        raise token_is_missing("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
+        raise missing_token_error("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
     node = None
     if not controller_only:
-        sources = choose_sources(settings, given, environ, directory)
+        sources = resolve_sources(settings, given, environ, directory)
         node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=known_rank)
     # torchrun accepts any text as an id, while a job's name is part of file names.
     rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
@@ -213,7 +213,7 @@ def choose(
         tee=settings["tee"],
         redirects=settings["redirects"],
         trust=trust,
-        telemetry=choose_telemetry(settings, environ),
+        telemetry=resolve_telemetry(settings, environ),
         node=node,
         failover_settings=failover_settings(
             {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
@@ -235,7 +235,7 @@ def _grace_s(settings: Mapping[str, Any], default_s: float) -> float:
     return default_s if settings["shutdown_timeout"] is None else float(settings["shutdown_timeout"])
 
 
-def _meeting(
+def _rendezvous(
     settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int, environ: Mapping[str, str]
 ) -> tuple[Endpoint | None, int | None]:
     """Return the rendezvous endpoint and this node's rank. torchrun's static flags are accepted too."""
@@ -265,7 +265,7 @@ def _meeting(
 def _node(
     settings: Mapping[str, Any],
     given: Mapping[str, str | None],
-    trust: Trust,
+    trust: Credentials,
     sources: SourceOptions,
     *,
     alone: bool,
@@ -305,21 +305,21 @@ def _node(
         drain_grace_s=settings["drain_grace"],
         drain_signal=settings["drain_signal"],
         shown_slots=ranks_filter(given.get("local_ranks_filter")),
-        metrics=choose_metrics(settings),
+        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
     )
 
 
-def choose_agent(
+def resolve_agent_options(
     given: Mapping[str, str | None], *, environ: MutableMapping[str, str], directory: Path
 ) -> tuple[NodeOptions, Endpoint]:
     """Resolve and validate the options of `keepstep agent`. Raises UsageError for the first problem."""
     settings = resolve(given, environ, directory, given.get("config"))
     if not given.get("join"):
         raise UsageError("--join is required: keepstep agent --join HOST:PORT [OPTIONS]")
-    endpoint, trust = choose_controller(given, settings, environ)
-    sources = choose_sources(settings, given, environ, directory)
+    endpoint, trust = resolve_controller(given, settings, environ)
+    sources = resolve_sources(settings, given, environ, directory)
     host = short_host()
     labels = {"host": host, **({"keepstep": "spare"} if settings["spare_node"] else {}), **settings["labels"]}
     node = NodeOptions(
@@ -337,7 +337,7 @@ def choose_agent(
         isolation_timeout_s=settings["isolation_timeout"],
         drain_grace_s=settings["drain_grace"],
         drain_signal=settings["drain_signal"],
-        metrics=choose_metrics(settings),
+        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
     )
@@ -355,7 +355,7 @@ def format_host(host: str) -> str:
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
-def _stays_here(bind: Endpoint) -> bool:
+def _is_local(bind: Endpoint) -> bool:
     return is_loopback(bind.host) or bind.host == "localhost"
 
 

@@ -24,7 +24,7 @@ SOURCES = ("host", "kernel", "nvml", "report", "prometheus", "infiniband", "slur
 Parse = Callable[[str], Any]
 
 
-def whole(least: int, most: int = 1_000_000) -> Parse:
+def integer(least: int, most: int = 1_000_000) -> Parse:
     """Return a parser for an integer between `least` and `most`."""
 
     def parse(text: str) -> int:
@@ -150,7 +150,7 @@ def ranks_per_node(text: str) -> int:
             raise ValueError("is gpu, but no NVIDIA GPU is visible on this machine")
         return gpus or len(os.sched_getaffinity(0))
     try:
-        return int(whole(1, MAX_RANKS)(text))
+        return int(integer(1, MAX_RANKS)(text))
     except ValueError as error:
         raise ValueError(f"{error} (or cpu, gpu, auto)" if "whole" in str(error) else str(error)) from None
 
@@ -176,7 +176,7 @@ def nodes(text: str) -> int:
         raise ValueError(
             f"must be a single number, not {text}: the world size is fixed, and spares replace a lost node"
         )
-    return int(whole(1, MAX_RANKS)(least.strip() if colon else text))
+    return int(integer(1, MAX_RANKS)(least.strip() if colon else text))
 
 
 def endpoint(text: str) -> Endpoint:

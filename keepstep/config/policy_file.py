@@ -17,18 +17,18 @@ from typing import Any
 from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy, Rule
 from keepstep.errors import UsageError, in_short
 
-MOST_BYTES = 1 << 20
-NUMBERS = ("above", "window_s", "cooldown_s", "cure_s")
-WHOLE = ("times", "windows")
+MAX_FILE_BYTES = 1 << 20
+FLOAT_KEYS = ("above", "window_s", "cooldown_s", "cure_s")
+INT_KEYS = ("times", "windows")
 RULE_KEYS = tuple(field.name for field in fields(Rule))
-TOP = {"dry_run": bool, "defaults": bool, "spares_per_hour": int, "moves_per_rank_per_hour": int}
+TOP_LEVEL_KEYS = {"dry_run": bool, "defaults": bool, "spares_per_hour": int, "moves_per_rank_per_hour": int}
 _DEFAULTS = {field.name: field.default for field in fields(Rule)}
 _KEY = re.compile(r"""\s*["']?([A-Za-z0-9_-]+)["']?\s*=""")
 _RULE = re.compile(r"\s*\[\[\s*rule\s*\]\]")
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class PolicyError:
     """An error in a policy file, with its line number."""
 
     line: int
@@ -37,10 +37,10 @@ class Fault:
 
 def read_policy(path: Path) -> Policy:
     """Read a policy file. Raises UsageError for its first error."""
-    policy, faults = check_policy(read_text(path))
+    policy, errors = check_policy(read_text(path))
     if policy is None:
-        more = f" (and {len(faults) - 1} more: keepstep policy check {path})" if len(faults) > 1 else ""
-        raise UsageError(f"{path}:{faults[0].line}: {faults[0].text}{more}")
+        more = f" (and {len(errors) - 1} more: keepstep policy check {path})" if len(errors) > 1 else ""
+        raise UsageError(f"{path}:{errors[0].line}: {errors[0].text}{more}")
     return policy
 
 
@@ -48,35 +48,35 @@ def read_text(path: Path) -> str:
     """Read a policy file's text. Raises UsageError if it is unreadable or too large."""
     try:
         with path.open("rb") as file:
-            data = file.read(MOST_BYTES + 1)
-        if len(data) > MOST_BYTES:
-            raise UsageError(f"{path} is larger than {MOST_BYTES >> 20} MiB, the limit for a policy file")
+            data = file.read(MAX_FILE_BYTES + 1)
+        if len(data) > MAX_FILE_BYTES:
+            raise UsageError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB, the limit for a policy file")
         return data.decode()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"cannot read {path}: {in_short(error)}") from None
 
 
-def check_policy(text: str) -> tuple[Policy | None, list[Fault]]:
+def check_policy(text: str) -> tuple[Policy | None, list[PolicyError]]:
     """Parse a policy. If it is invalid, return None and all errors in line order."""
     try:
         content = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         where = re.search(r"line (\d+)", str(error))
         line = int(where.group(1)) if where else len(text.splitlines())
-        return None, [Fault(max(1, line), f"not valid TOML: {str(error).split(' (at ')[0]}")]
+        return None, [PolicyError(max(1, line), f"not valid TOML: {str(error).split(' (at ')[0]}")]
     lines = _Lines(text)
-    faults = [*_top_faults(content, lines)]
+    errors = [*_top_level_errors(content, lines)]
     tables = content.get("rule", [])
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
-        return None, [*faults, Fault(lines.of(None, "rule"), "each rule must begin with [[rule]]")]
+        return None, [*errors, PolicyError(lines.of(None, "rule"), "each rule must begin with [[rule]]")]
     rules: list[Rule] = []
     names: dict[str, int] = {}
     for index, table in enumerate(tables):
-        wrong = list(_rule_faults(table, index, lines))
+        wrong = list(_rule_errors(table, index, lines))
         name = table.get("name")
         if isinstance(name, str) and name in names:
             text_ = f"two rules are named {name!r}: the first is on line {names[name]}"
-            wrong.append(Fault(lines.of(index, "name"), text_))
+            wrong.append(PolicyError(lines.of(index, "name"), text_))
         elif isinstance(name, str):
             names[name] = lines.of(index, "name")
         if not wrong:
@@ -84,11 +84,11 @@ def check_policy(text: str) -> tuple[Policy | None, list[Fault]]:
                 rules.append(_rule(table))
             except ValueError as error:
                 key = str(error).split()[0]
-                wrong.append(Fault(lines.of(index, key), f"rule {name!r}: {error}"))
-        faults += wrong
-    if faults:
-        return None, sorted(faults, key=lambda fault: fault.line)
-    top = {key: content[key] for key in TOP if key in content and key != "defaults"}
+                wrong.append(PolicyError(lines.of(index, key), f"rule {name!r}: {error}"))
+        errors += wrong
+    if errors:
+        return None, sorted(errors, key=lambda error: error.line)
+    top = {key: content[key] for key in TOP_LEVEL_KEYS if key in content and key != "defaults"}
     if content.get("defaults", True):
         own = {rule.name: rule for rule in rules}
         builtin = {rule.name for rule in DEFAULT_RULES}
@@ -108,7 +108,7 @@ def write_policy(policy: Policy) -> str:
     """Return the whole policy as TOML, omitting rule fields that have their default value."""
     # fmt: off
     parts = [
-        "# Health policy. The first rule that matches, and has matched for long enough, decides the " "action.",
+        "# Health policy. The first rule that matches, and has matched for long enough, decides the action.",
         f"dry_run = {json.dumps(policy.dry_run)}",
         f"spares_per_hour = {policy.spares_per_hour}",
         f"moves_per_rank_per_hour = {policy.moves_per_rank_per_hour}",
@@ -131,30 +131,32 @@ def _toml(value: Any) -> str:
     return json.dumps(str(value) if isinstance(value, str) else value)
 
 
-def _top_faults(content: Mapping[str, Any], lines: _Lines) -> Iterator[Fault]:
+def _top_level_errors(content: Mapping[str, Any], lines: _Lines) -> Iterator[PolicyError]:
     for key, value in content.items():
         line = lines.of(None, key)
         if key == "rule":
             continue
-        if key not in TOP:
-            yield Fault(line, f"unknown setting {key!r}: valid settings are {', '.join(TOP)} and [[rule]]")
-        elif TOP[key] is bool and not isinstance(value, bool):
-            yield Fault(line, f"{key} must be true or false")
-        elif TOP[key] is int and (type(value) is not int or not 0 <= value <= 1_000_000):
-            yield Fault(line, f"{key} must be a whole number, 0 or more")
+        if key not in TOP_LEVEL_KEYS:
+            yield PolicyError(
+                line, f"unknown setting {key!r}: valid settings are {', '.join(TOP_LEVEL_KEYS)} and [[rule]]"
+            )
+        elif TOP_LEVEL_KEYS[key] is bool and not isinstance(value, bool):
+            yield PolicyError(line, f"{key} must be true or false")
+        elif TOP_LEVEL_KEYS[key] is int and (type(value) is not int or not 0 <= value <= 1_000_000):
+            yield PolicyError(line, f"{key} must be a whole number, 0 or more")
 
 
-def _rule_faults(table: Mapping[str, Any], index: int, lines: _Lines) -> Iterator[Fault]:
+def _rule_errors(table: Mapping[str, Any], index: int, lines: _Lines) -> Iterator[PolicyError]:
     who = f"rule {table['name']!r}" if isinstance(table.get("name"), str) else f"rule {index + 1}"
     for key in ("name", "action"):
         if key not in table:
-            yield Fault(lines.of(index, ""), f"{who} has no {key}")
+            yield PolicyError(lines.of(index, ""), f"{who} has no {key}")
     for key, value in table.items():
-        if (text := _value_fault(key, value)) is not None:
-            yield Fault(lines.of(index, key), f"{who}: {text}")
+        if (text := _value_error(key, value)) is not None:
+            yield PolicyError(lines.of(index, key), f"{who}: {text}")
 
 
-def _value_fault(key: str, value: Any) -> str | None:
+def _value_error(key: str, value: Any) -> str | None:
     """Check the type of one rule field. Return an error message, or None."""
     if key not in RULE_KEYS:
         return f"unknown setting {key!r}: valid settings are {', '.join(RULE_KEYS)}"
@@ -166,9 +168,9 @@ def _value_fault(key: str, value: Any) -> str | None:
         return None if whole else "codes must be a list of whole numbers"
     if key == "over_limit":
         return None if isinstance(value, bool) else "over_limit must be true or false"
-    if key in WHOLE:
+    if key in INT_KEYS:
         return None if type(value) is int else f"{key} must be a whole number"
-    if key in NUMBERS:
+    if key in FLOAT_KEYS:
         number = type(value) in (int, float) and value == value
         return None if number else f"{key} must be a number"
     plain = isinstance(value, str) and value.isprintable() and len(value) <= 500 and (value or key != "name")
@@ -176,7 +178,9 @@ def _value_fault(key: str, value: Any) -> str | None:
 
 
 def _rule(table: Mapping[str, Any]) -> Rule:
-    values: dict[str, Any] = {key: float(value) if key in NUMBERS else value for key, value in table.items()}
+    values: dict[str, Any] = {
+        key: float(value) if key in FLOAT_KEYS else value for key, value in table.items()
+    }
     values["action"] = Act(values["action"])
     if "codes" in values:
         values["codes"] = tuple(values["codes"])

@@ -35,7 +35,7 @@ class Telemetry:
         return f"Telemetry(webhook={self.webhook}, secret={secret}, open_metrics={self.open_metrics})"
 
 
-def choose_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, str]) -> Telemetry:
+def resolve_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, str]) -> Telemetry:
     """Load and validate the telemetry options. Raises UsageError.
 
     Removes the webhook secret from `environ`, so that child processes do not inherit it.
@@ -58,7 +58,7 @@ def choose_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, s
     )
 
 
-def choose_metrics(settings: Mapping[str, Any]) -> MetricsAddress | None:
+def resolve_metrics(settings: Mapping[str, Any]) -> MetricsAddress | None:
     """Return where this node's agent serves Prometheus metrics, or None if it does not."""
     if settings["metrics_port"] is None:
         return None

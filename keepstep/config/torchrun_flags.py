@@ -10,7 +10,7 @@ import signal
 import socket
 from collections.abc import Iterable, Mapping
 
-from keepstep.config.parsers import whole, yes_or_no
+from keepstep.config.parsers import integer, yes_or_no
 from keepstep.errors import UsageError
 
 # Ignored flags, each with the reason shown in its warning.
@@ -69,7 +69,7 @@ def exported(
 ) -> dict[str, str]:
     """Return the environment variables that the flags set for workers. Raises UsageError."""
     try:
-        port = whole(0, 65_535)(given.get("master_port") or "0")
+        port = integer(0, 65_535)(given.get("master_port") or "0")
     except ValueError as error:
         raise UsageError(f"--master-port {error}") from None
     found = {

@@ -31,7 +31,7 @@ def advertised(options: RunOptions, bound: str) -> str:
     return own_address(endpoint.host, "--rdzv-endpoint")
 
 
-def refuse_taken_ports(node: NodeOptions | None, advertise: str) -> None:
+def check_ports_free(node: NodeOptions | None, advertise: str) -> None:
     """Raise UsageError if the agent cannot listen on its configured ports."""
     if node is None:
         return

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO, cast
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-MAX_WAITING_LINES = 20_000
+MAX_QUEUED_LINES = 20_000
 REFRESH_S = 0.25
 PLAIN_PROGRESS_S = 10.0
 CLOSE_TIMEOUT_S = 2.0
@@ -54,7 +54,7 @@ class _Descriptor:
         return self._fd
 
 
-class _Logged(logging.Handler):
+class _TerminalHandler(logging.Handler):
     """Sends log records to the terminal's queue. The default handler could block on a full pipe."""
 
     def __init__(self, say: Callable[[str, str], None]) -> None:
@@ -81,13 +81,13 @@ class Terminal:
         self._err = _Descriptor(err or sys.stderr)
         self._draw = draw if self._out.isatty() else None
         self._progress = progress if self._draw is None else None
-        self._lines: queue.Queue[tuple[str, bool, str] | None] = queue.Queue(MAX_WAITING_LINES)
+        self._lines: queue.Queue[tuple[str, bool, str] | None] = queue.Queue(MAX_QUEUED_LINES)
         self._dropped = 0
         self._last_progress = ""
         self._thread = threading.Thread(target=self._work, name="keepstep-console", daemon=True)
         self._thread.start()
-        self._logged = _Logged(self.say)
-        logging.getLogger("keepstep").addHandler(self._logged)
+        self._handler = _TerminalHandler(self.say)
+        logging.getLogger("keepstep").addHandler(self._handler)
 
     @property
     def refresh_s(self) -> float:
@@ -106,7 +106,7 @@ class Terminal:
 
     def close(self) -> None:
         """Flush the queued lines, with a timeout, and remove the live table."""
-        logging.getLogger("keepstep").removeHandler(self._logged)
+        logging.getLogger("keepstep").removeHandler(self._handler)
         try:
             self._lines.put(None, timeout=CLOSE_TIMEOUT_S)
         except queue.Full:
@@ -147,7 +147,7 @@ class Terminal:
                 return
             text, error, _ = item
             self._write(text, error)
-            self._tell_dropped()
+            self._report_dropped()
 
     def _show_progress(self) -> None:
         text = self._progress() if self._progress is not None else ""
@@ -159,8 +159,8 @@ class Terminal:
         # One write per line, so that stdout and stderr do not interleave within a line.
         (self._err if error else self._out).write(text + "\n")
 
-    def _tell_dropped(self) -> None:
-        if self._dropped and self._lines.qsize() < MAX_WAITING_LINES // 2:
+    def _report_dropped(self) -> None:
+        if self._dropped and self._lines.qsize() < MAX_QUEUED_LINES // 2:
             dropped, self._dropped = self._dropped, 0
             self._write(
                 f"keepstep: warning: {dropped} lines of output were not shown (see the log files)", False

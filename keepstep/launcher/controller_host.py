@@ -13,25 +13,25 @@ from keepstep.agent.control.failover import where_moved
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.process import Process
 from keepstep.config.addresses import Endpoint, parse_join
-from keepstep.config.auth import Trust
+from keepstep.config.auth import Credentials
+from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.ledger.rundir import RunDirectory, write_private
 
 END_TIMEOUT_S = 30.0
-LOOK_S = 0.5
+POLL_S = 0.5
 ATTEMPTS = 5
-BROKEN = 70  # the controller's exit code after an internal error
 
 
 def moved_to(run_dir: Path | None) -> Endpoint | None:
     """Return the controller's new endpoint, if an earlier agent in this run directory saw a failover."""
-    news = None if run_dir is None else where_moved(run_dir)
-    return None if news is None else replace(parse_join(news.url)[0], named=False)
+    moved = None if run_dir is None else where_moved(run_dir)
+    return None if moved is None else replace(parse_join(moved.url)[0], named=False)
 
 
 class ControllerHost:
     """Runs a controller in a separate process, and restarts it if it is killed."""
 
-    def __init__(self, trust: Trust, say: Callable[[str, str], None]) -> None:
+    def __init__(self, trust: Credentials, say: Callable[[str, str], None]) -> None:
         self._trust, self._say = trust, say
         self._process: Process | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -40,7 +40,7 @@ class ControllerHost:
         """Start a controller from the failover state in `folder`. Raises OSError."""
         assert self._trust.token is not None
         write_private(folder / "token", self._trust.token)
-        self._process = self._begin(folder)
+        self._process = self._spawn(folder)
         self._watching = asyncio.create_task(self._watch(folder))
         self._say(
             f"the controller is down: this node is replacing it (keepstep status --run {folder})", "warning"
@@ -52,11 +52,11 @@ class ControllerHost:
             "controller-*-*/"
         ):  # named by the agent at failover; nodes may share a run directory
             its_node = folder.name.split("-", 2)[2]
-            if its_node == node and (process := _living(folder)) is not None:
+            if its_node == node and (process := _find_process(folder)) is not None:
                 self._process = process
                 self._watching = asyncio.create_task(self._watch(folder))
 
-    def _begin(self, folder: Path) -> Process:
+    def _spawn(self, folder: Path) -> Process:
         tls = self._trust.tls
         with (folder / "console.txt").open("ab") as console:
             return Process.start(
@@ -73,16 +73,16 @@ class ControllerHost:
         """Restart the controller a few times, because it may hold the only copy of the newest entries."""
         for _ in range(ATTEMPTS):
             assert self._process is not None
-            while not await self._process.wait(LOOK_S):
+            while not await self._process.wait(POLL_S):
                 pass
             code = self._process.status
             if code is None:  # an adopted process has no exit code, but a finished job removes its address
                 code = -1 if RunDirectory(folder).address_file.exists() else 0
-            if code >= 0 and code != BROKEN:
+            if code >= 0 and code != EXIT_INTERNAL:
                 return
             self._say("the controller on this node was killed: restarting it", "warning")
-            await asyncio.sleep(LOOK_S)
-            self._process = self._begin(folder)
+            await asyncio.sleep(POLL_S)
+            self._process = self._spawn(folder)
 
     async def end(self, *, over: bool) -> None:
         """Stop the controller when this node leaves.
@@ -98,7 +98,7 @@ class ControllerHost:
             await self._process.wait(END_TIMEOUT_S)
 
 
-def _living(folder: Path) -> Process | None:
+def _find_process(folder: Path) -> Process | None:
     """Return the controller process of this folder, if it is running on this machine."""
     address = RunDirectory(folder).address()
     if address is None or address.host:

@@ -8,10 +8,16 @@ from collections.abc import Sequence
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
-from keepstep.client.connect import page_of
-from keepstep.client.discovery import call_agent, council_in, find_successor, peers_in, successor_in
-from keepstep.config.auth import Trust
-from keepstep.config.failover_state import Estate, kit_of
+from keepstep.client.connect import http_url
+from keepstep.client.discovery import (
+    call_agent,
+    find_successor,
+    peers_from_ledger,
+    quorum_from_ledger,
+    successor_from_ledger,
+)
+from keepstep.config.auth import Credentials
+from keepstep.config.failover_state import FailoverState, build_failover_state
 from keepstep.config.options import RunOptions
 from keepstep.controller import resume
 from keepstep.controller.failover import Succession
@@ -23,27 +29,29 @@ from keepstep.wire.messages import JobSpec
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
 
-TELL_AGAIN_S = 1.0
-MOST_AT_ONCE = 64
-LOOK_S = 5.0
-FIRST_WORD_S, LOOK_AGAIN_S = 2.0, 0.05
+ANNOUNCE_INTERVAL_S = 1.0
+MAX_CONCURRENT_CALLS = 64
+POLL_S = 5.0
+RECONNECT_WAIT_S, RECONNECT_POLL_S = 2.0, 0.05
 
 
-def succession_of(
+def failover_config(
     options: RunOptions, spec: JobSpec, entries: Sequence[Entry], port: int
 ) -> Succession | None:
     """Return the controller's failover configuration, or None if failover does not apply to this job."""
-    if not options.outlived or not options.takeover_s:
+    if not options.workers_may_outlive or not options.takeover_s:
         return None
-    council = council_in(entries)
-    if options.estate is not None and options.estate.council.term > council.term:
-        council = options.estate.council
-    beside = "" if options.node is None else options.node.name or ""
-    kit = kit_of(spec, options.failover_settings, options.policy, beside=beside, port=port)
+    council = quorum_from_ledger(entries)
+    if options.failover_state is not None and options.failover_state.council.term > council.term:
+        council = options.failover_state.council
+    embedded_node = "" if options.node is None else options.node.name or ""
+    kit = build_failover_state(
+        spec, options.failover_settings, options.policy, embedded_node=embedded_node, port=port
+    )
     return Succession(council=council, kit=kit, after_s=options.takeover_s)
 
 
-async def keep_in_touch(
+async def contact_absent_nodes(
     controller: Controller, entries: Sequence[Entry], url: str, options: RunOptions
 ) -> None:
     """Contact disconnected nodes periodically, until cancelled.
@@ -52,54 +60,56 @@ async def keep_in_touch(
     a newer controller, and step down if so. `entries` is the ledger at the time of resumption.
     """
     deputies, job = controller.deputies, controller.spec.job
-    council, peers = deputies.council, peers_in(entries)
-    trust = Trust(token=controller.token, tls=options.trust.tls)
-    news = ControllerMoved(job=job, term=council.term, url=f"{url.replace('http', 'ws', 1)}/agent")
-    async with asyncio.TaskGroup() as meanwhile:
-        if options.estate is not None and options.estate.beside:
-            meanwhile.create_task(_lose(options.estate, controller))
-        for wait_s in chain(repeat(TELL_AGAIN_S, 10), repeat(LOOK_S)):
-            if options.estate is not None:
-                away = [peer for node, peer in peers.items() if node not in controller.nodes]
-                await tell_nodes(away, news, trust)
+    council, peers = deputies.council, peers_from_ledger(entries)
+    trust = Credentials(token=controller.token, tls=options.trust.tls)
+    message = ControllerMoved(job=job, term=council.term, url=f"{url.replace('http', 'ws', 1)}/agent")
+    async with asyncio.TaskGroup() as tasks:
+        if options.failover_state is not None and options.failover_state.embedded_node:
+            tasks.create_task(_declare_previous_node_lost(options.failover_state, controller))
+        for wait_s in chain(repeat(ANNOUNCE_INTERVAL_S, 10), repeat(POLL_S)):
+            if options.failover_state is not None:
+                absent = [peer for node, peer in peers.items() if node not in controller.nodes]
+                await announce_controller(absent, message, trust)
             await asyncio.sleep(wait_s)
             known = {**peers, **deputies.addresses()}
-            away = [known.get(name, "") for name in council.deputies if name not in controller.nodes]
-            found = await find_successor(away, job, council.term, trust)
+            absent = [known.get(name, "") for name in council.deputies if name not in controller.nodes]
+            found = await find_successor(absent, job, council.term, trust)
             if found is not None:
                 deputies.supersede(found.url)
 
 
-async def _lose(estate: Estate, controller: Controller) -> None:
+async def _declare_previous_node_lost(failover_state: FailoverState, controller: Controller) -> None:
     """Declare lost the node whose embedded agent exited with the previous controller.
 
     First wait briefly for other nodes to reconnect. Only they know the current step, which the ledger does
     not record, and no rank can be replaced without them.
     """
-    known, until_s = controller.status(1)["published"], time.monotonic() + FIRST_WORD_S
+    known, until_s = controller.status(1)["published"], time.monotonic() + RECONNECT_WAIT_S
     while controller.status(1)["published"] <= known and time.monotonic() < until_s:
-        await asyncio.sleep(LOOK_AGAIN_S)
+        await asyncio.sleep(RECONNECT_POLL_S)
     reason = "its agent was gone with the earlier controller"
-    controller.lose_agent(estate.beside, reason, estate.gone_since_s)
+    controller.lose_agent(failover_state.embedded_node, reason, failover_state.gone_since_s)
 
 
-def refuse_superseded(taken: resume.TakenUp, options: RunOptions) -> None:
+def check_not_superseded(resumed: resume.TakenUp, options: RunOptions) -> None:
     """Close the ledger and raise UsageError if another node has already replaced this run's controller."""
-    council = council_in(taken.entries)
-    if options.estate is not None and options.estate.council.term > council.term:
+    council = quorum_from_ledger(resumed.entries)
+    if options.failover_state is not None and options.failover_state.council.term > council.term:
         return  # just elected
-    trust = Trust(token=taken.token, tls=options.trust.tls)
-    found = successor_in(taken.entries, council, taken.spec.job, trust)
+    trust = Credentials(token=resumed.token, tls=options.trust.tls)
+    found = successor_from_ledger(resumed.entries, council, resumed.spec.job, trust)
     if found is not None:
-        taken.ledger.close()
-        where = page_of(found.url)
+        resumed.ledger.close()
+        where = http_url(found.url)
         raise UsageError(
-            f"job {taken.spec.job} continues without this controller: another node has replaced it, at "
+            f"job {resumed.spec.job} continues without this controller: another node has replaced it, at "
             f"{where}. To add this machine to the job: keepstep agent --join {where} --token-file FILE"
         )
 
 
-async def tell_nodes(peers: Sequence[str], news: ControllerMoved, trust: Trust) -> None:
+async def announce_controller(peers: Sequence[str], message: ControllerMoved, trust: Credentials) -> None:
     """Send the controller's new address to these agents."""
-    for at in range(0, len(peers), MOST_AT_ONCE):
-        await asyncio.gather(*(call_agent(peer, news, trust) for peer in peers[at : at + MOST_AT_ONCE]))
+    for at in range(0, len(peers), MAX_CONCURRENT_CALLS):
+        await asyncio.gather(
+            *(call_agent(peer, message, trust) for peer in peers[at : at + MAX_CONCURRENT_CALLS])
+        )

@@ -43,10 +43,10 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher import failover
-from keepstep.launcher.addresses import advertised, refuse_taken_ports
+from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.console import Terminal
-from keepstep.launcher.health_sources import watch_of
-from keepstep.launcher.restart_command import command_again
+from keepstep.launcher.health_sources import build_source_runner
+from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import Heads
 from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
@@ -59,47 +59,47 @@ if TYPE_CHECKING:
 
 
 AGENT_END_TIMEOUT_S = 20.0
-RESTS = 200  # after building a status, sleep at least this many times as long as that took
+STATUS_SLEEP_FACTOR = 200  # after building a status, sleep at least this many times as long as that took
 
 
-def launch(options: RunOptions, remarks: Sequence[str]) -> int:
+def launch(options: RunOptions, warnings: Sequence[str]) -> int:
     """Run a new job, or resume one whose controller died, and return its exit code.
 
     Raises UsageError only before anything has been started.
     """
     run_dir = RunDirectory(options.run_dir)
     if options.reusable_name and (archive := _archive_finished_run(run_dir)) is not None:
-        remarks = [*remarks, f"the previous run with this --rdzv-id was moved to {archive}"]
-    taken = _take_up(options, run_dir)
+        warnings = [*warnings, f"the previous run with this --rdzv-id was moved to {archive}"]
+    resumed = _open_existing_run(options, run_dir)
     try:
-        sock = bind(*_where(options, taken))
+        sock = bind(*_listen_address(options, resumed))
     except UsageError:
-        if taken is not None:
-            taken.ledger.close()
+        if resumed is not None:
+            resumed.ledger.close()
         raise
     host, port = sock.getsockname()[:2]
     try:
         advertise = advertised(options, host)
-        refuse_taken_ports(options.node, advertise)
-        if taken is None:
+        check_ports_free(options.node, advertise)
+        if resumed is None:
             run_dir.make()
-        ledger = taken.ledger if taken is not None else Ledger(run_dir.ledger)
+        ledger = resumed.ledger if resumed is not None else Ledger(run_dir.ledger)
     except KeepstepError:
         sock.close()
         raise
     over = False
     try:
-        job = _Job(options, run_dir, ledger, (host, port), advertise, taken)
+        job = _Job(options, run_dir, ledger, (host, port), advertise, resumed)
         named = options.endpoint or options.bind
         name = None if is_wildcard(named.host) else named.host
-        app = build_app(job.controller, open_metrics=options.telemetry.open_metrics, beside=job.beside)
+        app = build_app(job.controller, open_metrics=options.telemetry.open_metrics, beside=job.agent_address)
         server = Server(app, sock, name=name, tls=options.trust.tls)
         try:
             with asyncio.Runner(loop_factory=gathering_loop) as runner:
-                return runner.run(job.run(server, remarks))
+                return runner.run(job.run(server, warnings))
         finally:
             job.terminal.close()
-            over = not options.outlived or resume.is_over(ledger)
+            over = not options.workers_may_outlive or resume.is_over(ledger)
     finally:
         with contextlib.suppress(LedgerWriteFailed):
             ledger.close()
@@ -122,24 +122,24 @@ def _archive_finished_run(run_dir: RunDirectory) -> Path | None:
         raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
 
 
-def _take_up(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
+def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
     """Open the run in the run directory for resumption, or return None for a new run. Raises UsageError."""
     if not run_dir.ledger.exists():
         return None
-    if not options.outlived:
+    if not options.workers_may_outlive:
         Ledger(run_dir.ledger).close()  # raises a more specific error for a newer or foreign ledger
         raise UsageError(f"{run_dir.path} already contains a run: choose another --log-dir")
     name = options.job if options.job_named else None
-    taken = resume.take_up(run_dir, _spec(options), job=name, token=options.trust.token)
-    failover.refuse_superseded(taken, options)
-    return taken
+    resumed = resume.take_up(run_dir, _spec(options), job=name, token=options.trust.token)
+    failover.check_not_superseded(resumed, options)
+    return resumed
 
 
-def _where(options: RunOptions, taken: resume.TakenUp | None) -> tuple[str, int]:
+def _listen_address(options: RunOptions, resumed: resume.TakenUp | None) -> tuple[str, int]:
     """Return where to listen. A restarted controller reuses the address that its agents know."""
-    if taken is None or options.bind.port != 0:
+    if resumed is None or options.bind.port != 0:
         return options.bind.host, options.bind.port
-    return taken.host, taken.port
+    return resumed.host, resumed.port
 
 
 class _Job:
@@ -152,57 +152,57 @@ class _Job:
         ledger: Ledger,
         bound: tuple[str, int],
         advertise: str,
-        taken: resume.TakenUp | None,
+        resumed: resume.TakenUp | None,
     ) -> None:
         self._options = options
         self._bound = bound
-        self._taken = taken
+        self._resumed = resumed
         self._advertise = advertise
         self._run_dir = run_dir
         self._ledger = ledger
         self._started_s = time.monotonic()
-        self._stops_asked = 0
+        self._stop_signals = 0
         self._view: dict[str, Any] | None = None
         self._has_agent = options.node is not None
-        self._own: Agent | None = None
+        self._embedded_agent: Agent | None = None
         self.terminal = Terminal(
             draw=lambda: draw_table(self._view), progress=lambda: progress_line(self._view)
         )
-        spec = _spec(options) if taken is None else taken.spec
+        spec = _spec(options) if resumed is None else resumed.spec
         config = replace(_machine_config(options), job=spec.job)
-        self._entries = () if taken is None else taken.entries
+        self._entries = () if resumed is None else resumed.entries
         self.controller = Controller(
-            machine=JobMachine(config) if taken is None else taken.machine(config),
+            machine=JobMachine(config) if resumed is None else resumed.machine(config),
             spec=spec,
-            token=options.trust.token or (new_token() if taken is None else taken.token),
+            token=options.trust.token or (new_token() if resumed is None else resumed.token),
             ledger=ledger,
             say=self.terminal.say,
-            outlived=options.outlived,
+            outlived=options.workers_may_outlive,
             policy=options.policy,
-            succession=failover.succession_of(options, spec, self._entries, bound[1]),
+            succession=failover.failover_config(options, spec, self._entries, bound[1]),
         )
         self._webhook = self._make_webhook()
 
     def _make_webhook(self) -> Webhook | None:
-        told = self._options.telemetry
-        if told.webhook is None:
+        telemetry = self._options.telemetry
+        if telemetry.webhook is None:
             return None
         from keepstep.controller.webhook import Webhook  # importing its HTTP client adds 10% to startup
 
-        webhook = Webhook(told.webhook, told.secret, self.controller.spec.job, self.terminal.say)
+        webhook = Webhook(telemetry.webhook, telemetry.secret, self.controller.spec.job, self.terminal.say)
         self.controller.incidents.on_change = webhook.tell
         self.controller.metrics.webhook = webhook.numbers
         return webhook
 
-    async def run(self, server: Server, remarks: Sequence[str]) -> int:
+    async def run(self, server: Server, warnings: Sequence[str]) -> int:
         options, say = self._options, self.terminal.say
-        for remark in remarks:
-            say(remark, "warning")
+        for warning in warnings:
+            say(warning, "warning")
         job = self.controller.spec.job
         size = f"{counted(options.world_size, 'rank')}, {counted(options.spares, 'spare')}"
         say(f"job {job}: {size}, run directory {self._run_dir.path}")
-        if self._taken is not None:
-            count = len(self._taken.entries)
+        if self._resumed is not None:
+            count = len(self._resumed.entries)
             say(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
         if options.node is None or options.endpoint is not None:
             say(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
@@ -215,12 +215,14 @@ class _Job:
                     self.controller.token,
                     read_token(self.controller.token),
                     options.trust.tls,
-                    named=options.estate is None,
+                    named=options.failover_state is None,
                 )
-                if options.outlived:
-                    again = command_again(sys.argv, options.script, self._run_dir.path, os.environ)
-                    beside = options.node is not None
-                    resume.keep(self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=beside)
+                if options.workers_may_outlive:
+                    again = build_restart_command(sys.argv, options.script, self._run_dir.path, os.environ)
+                    has_ranks = options.node is not None
+                    resume.keep(
+                        self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=has_ranks
+                    )
             except OSError as error:
                 say(
                     "cannot save the job's address, so keepstep status and a restarted controller will "
@@ -228,15 +230,15 @@ class _Job:
                     "warning",
                 )
             if options.slurm_borrow is not None:
-                lender = slurm_lender(options, self._run_dir, server.url, job)
-                self.controller.lending = Lending(lender, self.controller.report)
+                backend = slurm_backend(options, self._run_dir, server.url, job)
+                self.controller.lending = Lending(backend, self.controller.report)
             node = options.node
             agent = None if node is None else asyncio.create_task(self._agent(server.url, node), name="agent")
-            looking = asyncio.create_task(self._look(), name="look")
+            status_task = asyncio.create_task(self._refresh_status(), name="look")
             heads = Heads(self._ledger, options.telemetry.signer, self.controller.note, say)
-            telling = asyncio.create_task(heads.run(), name="heads")
-            touch = asyncio.create_task(
-                failover.keep_in_touch(self.controller, self._entries, server.url, options)
+            heads_task = asyncio.create_task(heads.run(), name="heads")
+            contact_task = asyncio.create_task(
+                failover.contact_absent_nodes(self.controller, self._entries, server.url, options)
             )
             if self._webhook is not None:
                 self._webhook.start()
@@ -245,9 +247,9 @@ class _Job:
                 with short_pauses():
                     code = await self.controller.run()
             finally:
-                looking.cancel()
-                telling.cancel()
-                touch.cancel()
+                status_task.cancel()
+                heads_task.cancel()
+                contact_task.cancel()
                 if agent is not None:
                     await self._end_agent(agent)
                 if self._webhook is not None:
@@ -267,7 +269,7 @@ class _Job:
         name = node.name or "node0"
         gpu_count.warn_of_shortage(node.slots, self.terminal.say)
         try:
-            self._own = Agent(
+            self._embedded_agent = Agent(
                 AgentConfig(
                     controller_url=url.replace("http", "ws", 1) + "/agent",
                     token=self.controller.token,
@@ -276,7 +278,9 @@ class _Job:
                     slots=node.slots,
                     labels=node.labels,
                     metrics=node.metrics,
-                    health=watch_of(node.sources, name, node.slots, self._run_dir.path, self.terminal.say),
+                    health=build_source_runner(
+                        node.sources, name, node.slots, self._run_dir.path, self.terminal.say
+                    ),
                     run_dir=self._run_dir.path,
                     advertise=self._advertise,
                     peer_port=node.peer_port,
@@ -286,11 +290,11 @@ class _Job:
                     console=self._show,
                 )
             )
-            await self._own.run()
+            await self._embedded_agent.run()
         except Exception as error:
             logging.getLogger("keepstep").debug("the agent failed", exc_info=True)
             reason = f"the agent failed: {error or type(error).__name__}"
-            if isinstance(error, UsageError) and self._taken is None:  # training has not started
+            if isinstance(error, UsageError) and self._resumed is None:  # training has not started
                 self.controller.request_stop(hard=True, refusal=str(error))
             else:
                 self.terminal.say(reason, "error")
@@ -298,13 +302,13 @@ class _Job:
             self._has_agent = False
             self.controller.lose_agent(name, reason)
 
-    def beside(self) -> str | None:
+    def agent_address(self) -> str | None:
         """Return the embedded agent's address: empty until it listens, and None if there is no agent."""
         if not self._has_agent:
             return None
-        return "" if self._own is None else self._own.peer
+        return "" if self._embedded_agent is None else self._embedded_agent.peer
 
-    async def _look(self) -> None:
+    async def _refresh_status(self) -> None:
         """Refresh the status snapshot for the terminal thread, which must not access the state machine.
 
         Building it blocks the event loop, so it holds only the rows that are displayed and is limited to a
@@ -313,7 +317,7 @@ class _Job:
         while True:
             began_s = time.monotonic()
             self._view = self.controller.status(MAX_ROWS)
-            await tick(self.terminal.refresh_s, RESTS * (time.monotonic() - began_s))
+            await tick(self.terminal.refresh_s, STATUS_SLEEP_FACTOR * (time.monotonic() - began_s))
 
     async def _end_agent(self, agent: asyncio.Task[None]) -> None:
         """Wait for the agent to exit after Stop, then cancel it. A cancelled agent still stops its workers."""
@@ -333,24 +337,24 @@ class _Job:
     def _signals(self) -> Iterator[None]:
         loop = asyncio.get_running_loop()
         for number in {*STOP_SIGNALS, *self._options.signals}:
-            loop.add_signal_handler(number, self._asked_to_stop, number)
+            loop.add_signal_handler(number, self._on_stop_signal, number)
         try:
             yield
         finally:
             for number in {*STOP_SIGNALS, *self._options.signals}:
                 loop.remove_signal_handler(number)
 
-    def _asked_to_stop(self, number: signal.Signals) -> None:
-        self._stops_asked += 1
+    def _on_stop_signal(self, number: signal.Signals) -> None:
+        self._stop_signals += 1
         name = signal.Signals(number).name
-        if self._stops_asked == 1:
+        if self._stop_signals == 1:
             self.terminal.say(f"{name}: stopping the job gracefully (repeat to force)", "warning")
         else:
             self.terminal.say(f"{name} again: stopping the job immediately", "warning")
-        self.controller.request_stop(name, hard=self._stops_asked > 1)
+        self.controller.request_stop(name, hard=self._stop_signals > 1)
 
 
-def slurm_lender(options: RunOptions, run_dir: RunDirectory, url: str, job: str) -> Slurm:
+def slurm_backend(options: RunOptions, run_dir: RunDirectory, url: str, job: str) -> Slurm:
     """Return the Slurm backend that preempts low-priority jobs and starts agents on their nodes."""
 
     def agent(node: str) -> list[str]:

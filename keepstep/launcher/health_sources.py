@@ -33,7 +33,7 @@ CLASSES: Mapping[str, type[Source]] = {
 }
 
 
-def watch_of(
+def build_source_runner(
     options: SourceOptions, node: str, slots: int, run_dir: Path, say: Callable[[str, str], None]
 ) -> Watch | None:
     """Return the health monitor for this node, or None if no source is selected."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
-from keepstep.client.connect import Meeting, NotThere, check_way, meet
+from keepstep.client.connect import ControllerInfo, NotReachable, check_agent_reachable, probe_controller
 from keepstep.config import gpu_count, numa
 from keepstep.config.addresses import Endpoint, node_name, own_address
 from keepstep.config.node_rank import unique_name
@@ -25,20 +25,20 @@ from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.controller_host import ControllerHost, moved_to
-from keepstep.launcher.health_sources import watch_of
+from keepstep.launcher.health_sources import build_source_runner
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
 RETRY_S = 0.5
-SAY_AGAIN_S = 30.0
+LOG_INTERVAL_S = 30.0
 
 
 def join(
-    node: NodeOptions, endpoint: Endpoint, remarks: Sequence[str], *, working_dir: str | None = None
+    node: NodeOptions, endpoint: Endpoint, warnings: Sequence[str], *, working_dir: str | None = None
 ) -> int:
     """Run an agent for the controller at `endpoint`, and return the job's exit code. Raises UsageError."""
     terminal = Terminal()
     try:
-        return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(remarks))
+        return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(warnings))
     finally:
         terminal.close()
 
@@ -58,25 +58,25 @@ class _Node:
         self._stopped = asyncio.Event()
         self._caught = {*STOP_SIGNALS, *node.signals, node.drain_signal}
 
-    async def run(self, remarks: Sequence[str]) -> int:
-        for remark in remarks:
-            self._terminal.say(remark, "warning")
+    async def run(self, warnings: Sequence[str]) -> int:
+        for warning in warnings:
+            self._terminal.say(warning, "warning")
         with self._signals():
-            meeting = await self._find_controller()
-            if meeting is None:
+            info = await self._find_controller()
+            if info is None:
                 assert self._signal is not None
                 return 128 + self._signal
-            return await self._serve(meeting)
+            return await self._serve(info)
 
-    async def _serve(self, meeting: Meeting) -> int:
+    async def _serve(self, info: ControllerInfo) -> int:
         node, say = self._node, self._terminal.say
-        advertise = own_address(node.advertise, "--advertise") if node.advertise else meeting.local_address
-        run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / meeting.job
+        advertise = own_address(node.advertise, "--advertise") if node.advertise else info.local_address
+        run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / info.job
         name = node.name or node_name(advertise)
         if node.unranked:
-            name = unique_name(name, meeting.job)
+            name = unique_name(name, info.job)
         say(
-            f"{name} ({advertise}, {counted(node.slots, 'slot')}) joins job {meeting.job} at {self._endpoint}, "
+            f"{name} ({advertise}, {counted(node.slots, 'slot')}) joins job {info.job} at {self._endpoint}, "
             f"run directory {run_dir}"
         )
         url = self._endpoint.url(tls=node.trust.tls is not None)
@@ -94,7 +94,7 @@ class _Node:
                 slots=node.slots,
                 labels=node.labels,
                 metrics=node.metrics,
-                health=watch_of(node.sources, name, node.slots, run_dir, say),
+                health=build_source_runner(node.sources, name, node.slots, run_dir, say),
                 run_dir=run_dir,
                 advertise=advertise,
                 peer_port=node.peer_port,
@@ -124,12 +124,10 @@ class _Node:
             where = ", and its ranks were migrated" if self._agent.draining.done else ""
             say(f"{name} has left the job after {self._signal.name}{where}")
             return 0 if self._agent.draining.done else 128 + self._signal
-        say(
-            f"job {meeting.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": ")
-        )
+        say(f"job {info.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": "))
         return ended.exit_code
 
-    async def _find_controller(self) -> Meeting | None:
+    async def _find_controller(self) -> ControllerInfo | None:
         """Wait for the controller. Return None if a signal arrives first.
 
         Raises UsageError for a permanent error, and ProtectionError after the join timeout.
@@ -137,14 +135,14 @@ class _Node:
         trust, timeout_s = self._node.trust, self._node.join_timeout_s
         assert trust.token is not None
         started_s = time.monotonic()
-        say_s = started_s + 1.0
+        next_log_s = started_s + 1.0
         first, moved = self._endpoint, moved_to(self._node.run_dir)
         while self._signal is None:
             try:
-                meeting = await asyncio.to_thread(meet, self._endpoint, trust.token, trust.tls)
-                await asyncio.to_thread(check_way, meeting, self._endpoint)
-                return meeting
-            except NotThere as error:
+                info = await asyncio.to_thread(probe_controller, self._endpoint, trust.token, trust.tls)
+                await asyncio.to_thread(check_agent_reachable, info, self._endpoint)
+                return info
+            except NotReachable as error:
                 if moved is not None:
                     self._endpoint = moved if self._endpoint == first else first
                 now_s = time.monotonic()
@@ -152,9 +150,9 @@ class _Node:
                     raise ProtectionError(
                         f"no controller at {self._endpoint} after {timeout_s:.0f} s: {error}"
                     ) from None
-                if now_s >= say_s:
+                if now_s >= next_log_s:
                     self._terminal.say(f"waiting for the controller at {self._endpoint}: {error}")
-                    say_s = now_s + SAY_AGAIN_S
+                    next_log_s = now_s + LOG_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), RETRY_S)
         return None
@@ -168,14 +166,14 @@ class _Node:
     def _signals(self) -> Iterator[None]:
         loop = asyncio.get_running_loop()
         for number in self._caught:
-            loop.add_signal_handler(number, self._asked_to_stop, signal.Signals(number))
+            loop.add_signal_handler(number, self._on_stop_signal, signal.Signals(number))
         try:
             yield
         finally:
             for number in self._caught:
                 loop.remove_signal_handler(number)
 
-    def _asked_to_stop(self, number: signal.Signals) -> None:
+    def _on_stop_signal(self, number: signal.Signals) -> None:
         again, self._signal = self._signal is not None, number
         self._stopped.set()
         node, agent = self._node, self._agent

@@ -15,7 +15,7 @@ from keepstep.config.settings import CONFIG_VARIABLE, SETTINGS
 from keepstep.config.torchrun_flags import SWITCHES, VALUES
 
 
-def command_again(
+def build_restart_command(
     argv: Sequence[str],
     script: str,
     run_dir: Path,

@@ -7,8 +7,8 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.config.failover_state import Estate, read_estate
-from keepstep.config.options import RunOptions, choose, format_host
+from keepstep.config.failover_state import FailoverState, read_failover_state
+from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.controller import resume
 from keepstep.controller.api.server import bind
 from keepstep.errors import UsageError
@@ -17,15 +17,15 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Entry, restore
 
 
-def go_on(folder: Path) -> int:
+def run_successor(folder: Path) -> int:
     """Run as the job's new controller and return the job's exit code. Raises UsageError."""
-    estate, run_dir = read_estate(folder), RunDirectory(folder)
+    failover_state, run_dir = read_failover_state(folder), RunDirectory(folder)
     if not run_dir.ledger.exists():  # it exists if this controller is being restarted
-        lines = estate.entries.read_text().splitlines()
+        lines = failover_state.entries.read_text().splitlines()
         restore(run_dir.ledger, [Entry(*json.loads(line)) for line in lines])
-        port = estate.port if _is_free(estate.advertise, estate.port) else 0
-        resume.keep(run_dir, estate.spec, estate.advertise, port)
-    return launch(_options(estate, folder), ())
+        port = failover_state.port if _is_free(failover_state.advertise, failover_state.port) else 0
+        resume.keep(run_dir, failover_state.spec, failover_state.advertise, port)
+    return launch(_options(failover_state, folder), ())
 
 
 def _is_free(host: str, port: int) -> bool:
@@ -36,15 +36,15 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
-def _options(estate: Estate, folder: Path) -> RunOptions:
+def _options(failover_state: FailoverState, folder: Path) -> RunOptions:
     policy = folder / "policy.toml"
-    policy.write_text(estate.policy)
+    policy.write_text(failover_state.policy)
     given = {
-        **estate.settings,
+        **failover_state.settings,
         "log_dir": str(folder),
         "token_file": str(folder / "token"),
-        "job": estate.spec.job,
-        "bind": f"{format_host(estate.advertise)}:0",
+        "job": failover_state.spec.job,
+        "bind": f"{format_host(failover_state.advertise)}:0",
         "policy": str(policy),
         **{
             name: os.environ[f"KEEPSTEP_{name.upper()}"]
@@ -52,14 +52,14 @@ def _options(estate: Estate, folder: Path) -> RunOptions:
             if f"KEEPSTEP_{name.upper()}" in os.environ
         },
     }
-    options = choose(
+    options = resolve_run_options(
         given,
-        script=estate.spec.script,
-        args=estate.spec.args,
-        launch=estate.spec.launch,
+        script=failover_state.spec.script,
+        args=failover_state.spec.args,
+        launch=failover_state.spec.launch,
         both=False,
         environ={},
         directory=folder,
         controller_only=True,
     )
-    return replace(options, estate=estate)
+    return replace(options, failover_state=failover_state)

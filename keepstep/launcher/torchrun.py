@@ -47,7 +47,7 @@ def torchrun_command(options: RunOptions) -> list[str]:
     ]
 
 
-def hand_over(options: RunOptions) -> None:
+def exec_torchrun(options: RunOptions) -> None:
     """Replace this process with torchrun. Raises UsageError on a spare node."""
     unranked_spare = options.node is not None and options.node.unranked and "keepstep" in options.node.labels
     if options.node_rank >= options.nnodes or unranked_spare:

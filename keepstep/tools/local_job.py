@@ -48,7 +48,7 @@ def workers_of(run_dir: Path) -> dict[int, psutil.Process]:
 
 POLL_S = 0.02
 END_GRACE_S = 15.0
-ASK_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 
 
 class JobFailed(KeepstepError):  # noqa: N818  # an outcome rather than a bug
@@ -136,7 +136,7 @@ class LaunchedJob:
 
     def status(self) -> dict[str, Any]:
         """Return the controller's status, or an empty dict if it is not responding."""
-        return self._ask("/api/status") or {}
+        return self._get("/api/status") or {}
 
     def spares(self) -> dict[int, str]:
         """Return each spare's state ("starting", "warm" or "hot"). Empty until ranks are assigned."""
@@ -149,7 +149,7 @@ class LaunchedJob:
         """Return the incidents in the ledger, oldest first."""
         return incidents_of(self.run_dir)
 
-    def _ask(self, path: str) -> dict[str, Any] | None:
+    def _get(self, path: str) -> dict[str, Any] | None:
         address = RunDirectory(self.run_dir).address()
         if address is None:
             return None
@@ -157,7 +157,7 @@ class LaunchedJob:
             address.url + path, headers={"Authorization": f"Bearer {address.token}"}
         )
         try:
-            with urllib.request.urlopen(request, timeout=ASK_TIMEOUT_S) as answer:
+            with urllib.request.urlopen(request, timeout=REQUEST_TIMEOUT_S) as answer:
                 value: dict[str, Any] = json.load(answer)
                 return value
         except (OSError, ValueError):  # not up yet, or ending
@@ -266,10 +266,10 @@ def starting() -> Iterator[contextlib.ExitStack]:
     If a signal arrived, the callbacks pushed on the yielded stack are run, since the new process has no other
     owner yet.
     """
-    came: list[int] = []
+    received: list[int] = []
 
     def keep(number: int, frame: FrameType | None) -> None:
-        came.append(number)
+        received.append(number)
 
     before = {}
     if threading.current_thread() is threading.main_thread():
@@ -282,6 +282,6 @@ def starting() -> Iterator[contextlib.ExitStack]:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
-        if came:
-            signal.raise_signal(came[0])
+        if received:
+            signal.raise_signal(received[0])
         unfinished.pop_all()

@@ -8,17 +8,17 @@ from keepstep.core.events import SEVERITIES
 from keepstep.core.policy.rules import ANY, Policy, Rule
 from keepstep.launcher.health_sources import CLASSES
 
-READ_S = 5.0  # no source reads a value more often
-OF_THE_CONTROLLER = {"straggler": ("slow_rank",)}
+MIN_READ_INTERVAL_S = 5.0  # no source reads a value more often
+CONTROLLER_SIGNALS = {"straggler": ("slow_rank",)}
 
 
-def idle_rules(policy: Policy) -> Iterator[tuple[str, str]]:
+def unreachable_rules(policy: Policy) -> Iterator[tuple[str, str]]:
     """Yield each unreachable rule's name and the reason. Signals from custom sources are not known here."""
     for index, rule in enumerate(policy.rules):
         before = next((one for one in policy.rules[:index] if _covers(one, rule)), None)
         if before is not None:
             yield rule.name, f"the earlier rule {before.name!r} takes every signal that it matches"
-        elif (why := _unheard(rule) or _too_often(rule)) is not None:
+        elif (why := _unknown_signal(rule) or _too_often(rule)) is not None:
             yield rule.name, why
 
 
@@ -38,14 +38,14 @@ def _covers(first: Rule, rule: Rule) -> bool:
     )
 
 
-def _unheard(rule: Rule) -> str | None:
-    sent = {name: tuple(source.kinds) for name, source in CLASSES.items()} | OF_THE_CONTROLLER
+def _unknown_signal(rule: Rule) -> str | None:
+    sent = {name: tuple(source.kinds) for name, source in CLASSES.items()} | CONTROLLER_SIGNALS
     if rule.source != ANY and rule.source not in sent:
         return f"there is no source {rule.source!r} ({', '.join(sent)}), unless you post its signals yourself"
-    heard = {kind for name, kinds in sent.items() if rule.source in (ANY, name) for kind in kinds}
-    if rule.source == ANY or ANY in heard or rule.kind in (ANY, *heard):
+    known_kinds = {kind for name, kinds in sent.items() if rule.source in (ANY, name) for kind in kinds}
+    if rule.source == ANY or ANY in known_kinds or rule.kind in (ANY, *known_kinds):
         return None  # custom checks can send any kind
-    return f"{rule.source} sends no {rule.kind!r}, only {', '.join(sorted(heard))}"
+    return f"{rule.source} sends no {rule.kind!r}, only {', '.join(sorted(known_kinds))}"
 
 
 def _too_often(rule: Rule) -> str | None:
@@ -53,7 +53,7 @@ def _too_often(rule: Rule) -> str | None:
     if rule.above is None and not rule.over_limit:
         return None
     source = CLASSES.get(rule.source)
-    every_s = READ_S if source is None else max(READ_S, source.interval_s)
+    every_s = MIN_READ_INTERVAL_S if source is None else max(MIN_READ_INTERVAL_S, source.interval_s)
     if rule.source == "report" or rule.times <= rule.window_s / every_s + 1:
         return None
     return f"it needs {rule.times} readings within {rule.window_s:g} s, but there is one every {every_s:g} s"

@@ -20,7 +20,7 @@ def agent(ctx: typer.Context) -> None:
     """
     from keepstep.config import options
 
-    chosen, endpoint = options.choose_agent(ctx.obj, environ=os.environ, directory=Path.cwd())
+    resolved, endpoint = options.resolve_agent_options(ctx.obj, environ=os.environ, directory=Path.cwd())
     from keepstep.launcher.node import join as serve
 
-    raise typer.Exit(serve(chosen, endpoint, ()))
+    raise typer.Exit(serve(resolved, endpoint, ()))

@@ -31,11 +31,11 @@ def controller(
 
     given = ctx.obj
     if "take_over" in given:
-        from keepstep.launcher.successor import go_on
+        from keepstep.launcher.successor import run_successor
 
-        raise typer.Exit(go_on(Path(given["take_over"])))
+        raise typer.Exit(run_successor(Path(given["take_over"])))
     module, no_python = "module" in given, "no_python" in given
-    chosen = options.choose(
+    resolved = options.resolve_run_options(
         given,
         script=script,
         args=tuple(args or ()),
@@ -47,4 +47,4 @@ def controller(
     )
     from keepstep.launcher.head import launch
 
-    raise typer.Exit(launch(chosen, ()))
+    raise typer.Exit(launch(resolved, ()))

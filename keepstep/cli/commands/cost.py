@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from keepstep.tools.cost.analysis import Analysis
 
 COMMAND = {"context_settings": {"max_content_width": 110}}
-MOST_OVERHEAD = 10.0  # steps that take eleven times as long
+MAX_OVERHEAD = 10.0  # steps that take eleven times as long
 
 
 def cost(
@@ -62,7 +62,7 @@ def cost(
     from keepstep.tools.cost.analysis import analyse, best_spares
     from keepstep.tools.cost.failure_rates import job_mttf_h
     from keepstep.tools.cost.inputs import Inputs
-    from keepstep.tools.cost.simulation import World
+    from keepstep.tools.cost.simulation import Deviations
 
     if replace_unit not in ("node", "rank"):
         raise UsageError(f"--replace-unit must be node or rank, not {replace_unit!r}")
@@ -93,16 +93,16 @@ def cost(
             spare_gpus=unit,
             resolved=share(resolved, "--resolved"),
             recovery_h=time_h("--recovery", recovery),
-            overhead=share(step_overhead, "--step-overhead", MOST_OVERHEAD),
+            overhead=share(step_overhead, "--step-overhead", MAX_OVERHEAD),
             memory_interval_h=time_h("--memory-interval", memory_interval),
             memory_write_h=time_h("--memory-write", memory_write),
             group_gpus=replica_gpus,
             drop_h=time_h("--replica-stall", replica_stall),
-            drop_overhead=share(replica_overhead, "--replica-overhead", MOST_OVERHEAD),
+            drop_overhead=share(replica_overhead, "--replica-overhead", MAX_OVERHEAD),
             job_h=time_h("--job-length", job_length) if job_length is not None else None,
             mfu=share(mfu, "--mfu"),
         )
-        world = World(
+        deviations = Deviations(
             together=share(together, "--together"),
             offenders=share(offenders, "--offenders"),
             lead_spread=lead_spread,
@@ -111,7 +111,7 @@ def cost(
         raise UsageError(str(error)) from None
     if spares is None:
         inputs = replace(inputs, spares=best_spares(inputs, unit).count)
-    analysis = analyse(inputs, failures=failures, seed=seed, world=world)
+    analysis = analyse(inputs, failures=failures, seed=seed, deviations=deviations)
     _write(analysis, json_file, html, png)
 
 

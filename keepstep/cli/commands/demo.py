@@ -31,10 +31,10 @@ def demo(
     """
     from rich.console import Console
 
-    from keepstep.tools.demo.runs import LEAST_STEPS, Plan, run_demo
+    from keepstep.tools.demo.runs import MIN_STEPS, Plan, run_demo
 
-    if steps < LEAST_STEPS:
-        raise UsageError(f"--steps must be at least {LEAST_STEPS}, not {steps}")
+    if steps < MIN_STEPS:
+        raise UsageError(f"--steps must be at least {MIN_STEPS}, not {steps}")
     plan = Plan.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
     console = Console(highlight=False)
     outcome, chart = run_demo(console, plan, out)
@@ -61,8 +61,8 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | N
         table.add_row(name, f"{1000 * seconds:.0f} ms", f"[cyan]{bar}[/]")
     console.print()
     console.print(table)
-    took = outcome.kill_to_next_new_step_s
-    console.print(f"\nkill to the next new step   {'never' if took is None else f'{took:.3f} s'}")
+    recovery_s = outcome.kill_to_next_new_step_s
+    console.print(f"\nkill to the next new step   {'never' if recovery_s is None else f'{recovery_s:.3f} s'}")
     console.print(f"committed steps lost        {outcome.committed_steps_lost}")
     console.print(f"steps recomputed            {outcome.recomputed_steps}")
     compared = outcome.comparison

@@ -89,15 +89,15 @@ def _show(check: Check) -> None:
     console.print(
         Text.assemble((f"{check.outcome:<8}", _STYLES[check.outcome]), f"{check.name}: {check.found}")
     )
-    if check.outcome != "ok" and check.cure:
-        console.print(Text(f"{'':8}-> {check.cure}", style="dim"))
+    if check.outcome != "ok" and check.fix:
+        console.print(Text(f"{'':8}-> {check.fix}", style="dim"))
 
 
 def _print_json(found: list[Check]) -> None:
     import json
 
     rows = [
-        {"name": c.name, "outcome": c.outcome, "found": c.found, "cure": c.cure if c.outcome != "ok" else ""}
+        {"name": c.name, "outcome": c.outcome, "found": c.found, "cure": c.fix if c.outcome != "ok" else ""}
         for c in found
     ]
     report = {"ok": all(c.outcome != "failed" for c in found), "checks": rows}

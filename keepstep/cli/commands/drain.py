@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 
 
 def drain(
     node: Annotated[str, typer.Argument(metavar="NODE", help="Node to drain.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "asked for by hand",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
@@ -23,12 +23,12 @@ def drain(
     Training continues during the migrations. No new worker starts on the node until you run `keepstep
     undrain`.
     """
-    from keepstep.cli.progress import follow_moves
-    from keepstep.client.job import players_of, request
+    from keepstep.cli.progress import follow_migrations
+    from keepstep.client.job import request, workers_by_rank
 
     found = find_job(None, run, join, token_file)
-    before = players_of(found, node)
+    before = workers_by_rank(found, node)
     request(found, "/api/drains", {"node": node, "reason": reason, "by": getpass.getuser()})
     if wait and before:
-        raise typer.Exit(follow_moves(found, before, wait, asked_by(run, join, token_file)))
+        raise typer.Exit(follow_migrations(found, before, wait, job_flags(run, join, token_file)))
     typer.echo(f"{node} is drained: {'its ranks are being migrated' if before else 'it runs no ranks'}")

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 
 app = typer.Typer(
     add_completion=False,
@@ -31,11 +31,11 @@ def add(
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
     """Queue a backfill job."""
-    from keepstep.client.job import JobElsewhere, request
+    from keepstep.client.job import RemoteJob, request
 
     found = find_job(None, run, join, token_file)
     # With --join the job may be on another machine, so do not resolve the path locally.
-    where = directory or "" if isinstance(found, JobElsewhere) else os.path.abspath(directory or ".")
+    where = directory or "" if isinstance(found, RemoteJob) else os.path.abspath(directory or ".")
     body = {
         "command": command,
         "priority": priority,
@@ -43,7 +43,7 @@ def add(
         "by": getpass.getuser(),
     }
     request(found, "/api/fill", body)
-    typer.echo(f"queued: see `keepstep fill list{asked_by(run, join, token_file)}`")
+    typer.echo(f"queued: see `keepstep fill list{job_flags(run, join, token_file)}`")
 
 
 @app.command(name="list")

@@ -75,20 +75,24 @@ def report(
     from keepstep.core.accounting.guarantee import Terms
     from keepstep.core.accounting.guarantee import report as count
     from keepstep.errors import UsageError
-    from keepstep.tools.guarantee.ledgers import find, moment_of, read_all, share_of
+    from keepstep.tools.guarantee.ledgers import find, parse_date, parse_percentage, read_all
     from keepstep.tools.guarantee.view import as_page, as_text
 
     if as_json + as_html + as_markdown > 1:
         raise UsageError("--json, --html and --md are mutually exclusive")
     now_s = time.time()
-    from_s = 0.0 if since is None else moment_of(since, "--from")
-    to_s = now_s if until is None else moment_of(until, "--to")
+    from_s = 0.0 if since is None else parse_date(since, "--from")
+    to_s = now_s if until is None else parse_date(until, "--to")
     if from_s >= to_s:
         raise UsageError(f"--from {since} is not before --to {until or 'now'}")
-    first = None if start is None else moment_of(start, "--contract-start")
-    terms = Terms(target=share_of(target, "--target"), credit=share_of(credit, "--credit"), start_s=first)
-    told, histories = read_all(find(ledgers or [Path("keepstep-runs")]), min(now_s, to_s))
-    found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": told}
+    first = None if start is None else parse_date(start, "--contract-start")
+    terms = Terms(
+        target=parse_percentage(target, "--target"),
+        credit=parse_percentage(credit, "--credit"),
+        start_s=first,
+    )
+    summaries, histories = read_all(find(ledgers or [Path("keepstep-runs")]), min(now_s, to_s))
+    found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": summaries}
     if as_json:
         typer.echo(json.dumps(found, indent=2))
     else:
@@ -113,9 +117,9 @@ def verify(
 
     Reports the first entry that was altered, removed or moved.
     """
-    from keepstep.tools.guarantee.ledgers import verified
+    from keepstep.tools.guarantee.ledgers import verify_and_summarize
 
-    typer.echo(verified(ledger, head or (), public_key))
+    typer.echo(verify_and_summarize(ledger, head or (), public_key))
 
 
 @app.command()

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_job_of
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -94,6 +94,6 @@ def report(
     except ValueError as error:
         raise UsageError(str(error)) from None
     if directory is None:
-        request(find_job_of(ctx, run, join, token_file), "/api/signals", posted(signal))
+        request(find_subcommand_job(ctx, run, join, token_file), "/api/signals", posted(signal))
     else:
         drop_report(directory, body)

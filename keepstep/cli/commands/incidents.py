@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_job_of
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
 
 _Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)]
 
@@ -33,12 +33,12 @@ def incidents(
     ctx.obj = (run, join, token_file)
     if ctx.invoked_subcommand is not None:
         return
-    from keepstep.client.job import JobElsewhere, incidents_of_run
+    from keepstep.client.job import RemoteJob, incidents_of_run
     from keepstep.errors import UsageError
 
     found = find_job(None, run, join, token_file)
     if verify:
-        if isinstance(found, JobElsewhere):
+        if isinstance(found, RemoteJob):
             raise UsageError(
                 "--verify reads the ledger file: run it on the controller's run directory, without --join"
             )
@@ -47,13 +47,13 @@ def incidents(
     if as_json:
         typer.echo(json.dumps(listed, indent=2))
         return
-    from keepstep.client.views.incident import in_two_lines
+    from keepstep.client.views.incident import format_summary
 
     if not listed:
         typer.echo(f"no incidents in {found}")
         return
     for incident in listed:
-        typer.echo(in_two_lines(incident))
+        typer.echo(format_summary(incident))
 
 
 @app.command()
@@ -80,16 +80,16 @@ def show(
     diagnostics are stored.
     """
     from keepstep.client.job import find_incident
-    from keepstep.client.views.incident import story
+    from keepstep.client.views.incident import format_incident
 
-    incident = find_incident(find_job_of(ctx, run, join, token_file), number)
+    incident = find_incident(find_subcommand_job(ctx, run, join, token_file), number)
     if trace is not None:
         from keepstep.tools.report.incident_trace import write_trace
 
         typer.echo(write_trace(incident, trace), err=as_json)
         if not as_json:
             return
-    typer.echo(json.dumps(incident, indent=2) if as_json else story(incident))
+    typer.echo(json.dumps(incident, indent=2) if as_json else format_incident(incident))
 
 
 @app.command()
@@ -113,7 +113,7 @@ def bundle(
     from keepstep.client.bundle import make_bundle
     from keepstep.client.job import find_incident
 
-    found = find_job_of(ctx, run, join, token_file)
+    found = find_subcommand_job(ctx, run, join, token_file)
     typer.echo(make_bundle(found, find_incident(found, number), out or Path(f"incident-{number}.tar.gz")))
 
 

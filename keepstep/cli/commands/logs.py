@@ -27,26 +27,26 @@ def logs(
 ) -> None:  # fmt: skip
     """Show worker output from all nodes in time order."""
     from keepstep.agent.logs.reader import Query
-    from keepstep.client.log_query import check_query, open_streams, parse_since, tell_missing
+    from keepstep.client.log_query import check_query, open_streams, parse_since, warn_failed_streams
 
     found = find_job(run_dir, run, join, token_file, nodes_do=True)
     since_ns = 0 if since is None else parse_since(since, time.time())
     query = Query(rank=rank, node=node, since_ns=since_ns, whole=follow)
     check_query(found, query)
     if follow:
-        from keepstep.client.log_follower import Follower
+        from keepstep.client.log_follower import LogFollower
 
-        Follower(found, query, lambda line: typer.echo(shown(line)), warn).run()
+        LogFollower(found, query, lambda line: typer.echo(format_line(line)), warn).run()
         return
-    from keepstep.client.logs import Story
+    from keepstep.client.logs import MergedLog
 
     streams = open_streams(found, query, warn)
-    for line in Story(streams).lines():
-        typer.echo(shown(line))
-    tell_missing(streams, warn)
+    for line in MergedLog(streams).lines():
+        typer.echo(format_line(line))
+    warn_failed_streams(streams, warn)
 
 
-def shown(line: Line) -> str:
+def format_line(line: Line) -> str:
     """Format a log line with its time and origin."""
     when = datetime.datetime.fromtimestamp(line.time_ns / 1e9).strftime("%H:%M:%S.%f")[:-3]
     if line.note:

@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 
 
 def migrate(
     rank: Annotated[int, typer.Option("--rank", min=0, metavar="R", help="Rank to migrate.", show_default=False)],
     to: Annotated[str, typer.Option("--to", metavar="NODE", help="Target node. [default: the best spare on any node]", show_default=False)] = "",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "asked for by hand",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
@@ -23,13 +23,13 @@ def migrate(
 
     No step is recomputed.
     """
-    from keepstep.cli.progress import follow_moves
-    from keepstep.client.job import players_of, request
+    from keepstep.cli.progress import follow_migrations
+    from keepstep.client.job import request, workers_by_rank
 
     found = find_job(None, run, join, token_file)
-    asked = asked_by(run, join, token_file)
-    before = players_of(found).get(rank)
+    flags = job_flags(run, join, token_file)
+    before = workers_by_rank(found).get(rank)
     request(found, "/api/moves", {"rank": rank, "to": to, "reason": reason, "by": getpass.getuser()})
     if wait:
-        raise typer.Exit(follow_moves(found, {rank: before}, wait, asked))
-    typer.echo(f"requested the migration of rank {rank}: see `keepstep status{asked}`")
+        raise typer.Exit(follow_migrations(found, {rank: before}, wait, flags))
+    typer.echo(f"requested the migration of rank {rank}: see `keepstep status{flags}`")

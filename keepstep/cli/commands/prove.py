@@ -27,8 +27,8 @@ class _Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest: list[str] = super().parse_args(ctx, list(args))
-        behind = {word.partition("=")[0].removeprefix("--") for word in ctx.params["args"] or ()}
-        if any(ctx.params[name] for name in FAULTS) or behind.isdisjoint(FAULTS):
+        trailing = {word.partition("=")[0].removeprefix("--") for word in ctx.params["args"] or ()}
+        if any(ctx.params[name] for name in FAULTS) or trailing.isdisjoint(FAULTS):
             return rest
         ctx.params.clear()
         ctx.allow_interspersed_args = ctx.ignore_unknown_options = True
@@ -42,7 +42,7 @@ COMMAND: dict[str, Any] = {
 }
 
 # Flags of `keepstep run` that `prove` rejects, each with its alternative.
-REFUSED = {
+UNSUPPORTED_FLAGS = {
     "no_python": "--no-python is not supported, because values and tensors cannot be compared: pass a Python "
     "script, or -m MODULE",
     "log_dir": "--log-dir is not supported, because prove creates three run directories: use --keep DIR",
@@ -80,12 +80,12 @@ def prove(
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
     from keepstep.tools.prove.folder import open_folder
-    from keepstep.tools.prove.runs import NoProof, Request, carry_out, verdict
+    from keepstep.tools.prove.runs import Inconclusive, Request, describe_result, run_proof
     from keepstep.tools.prove.view import ProveView
 
-    for name, instead in REFUSED.items():
+    for name, message in UNSUPPORTED_FLAGS.items():
         if ctx.params.get(name):
-            raise UsageError(instead)
+            raise UsageError(message)
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
@@ -103,20 +103,20 @@ def prove(
     with stoppable(), open_folder(keep) as folder:
         try:
             with ProveView(console) as view:
-                proof = carry_out(request, folder.path, view)
-        except NoProof as error:
+                proof = run_proof(request, folder.path, view)
+        except Inconclusive as error:
             folder.keep = True
             typer.echo(f"keepstep: inconclusive: {error}", err=True)
-            _say_where(folder)
+            _print_folder(folder)
             raise typer.Exit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL
         if as_json:
             typer.echo(json.dumps(proof.as_json(), indent=2))
-        typer.echo("\n".join(verdict(request, proof)), err=as_json)
-        _say_where(folder)
+        typer.echo("\n".join(describe_result(request, proof)), err=as_json)
+        _print_folder(folder)
     raise typer.Exit(proof.exit_code)
 
 
-def _say_where(folder: Folder) -> None:
+def _print_folder(folder: Folder) -> None:
     if folder.keep:
         typer.echo(f"run directories: {folder.path}", err=True)

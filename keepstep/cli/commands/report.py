@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-PAGE = "report.html"
+DEFAULT_HTML_FILE = "report.html"
 
 
 class _Command(TyperCommand):
@@ -16,11 +16,11 @@ class _Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         following = [*args[1:], "--"]
-        told = [
+        rewritten = [
             "--html=" if one == "--html" and after.startswith("--") else one
             for one, after in zip(args, following, strict=False)
         ]
-        return super().parse_args(ctx, told)
+        return super().parse_args(ctx, rewritten)
 
 
 COMMAND = {"cls": _Command}
@@ -38,24 +38,24 @@ def report(
     """
     from keepstep.client.job import find_run
     from keepstep.errors import UsageError
-    from keepstep.tools.report.collect import collect_facts
+    from keepstep.tools.report.collect import collect_stats
 
     found = find_run(run_dir, run)
-    facts = collect_facts(found, reports or ())
+    stats = collect_stats(found, reports or ())
     if html is None:
         from keepstep.tools.report.page import headline, notes, state_of
 
-        typer.echo(f"{found}: {state_of(facts)}")
-        for name, figure, meaning in headline(facts):
+        typer.echo(f"{found}: {state_of(stats)}")
+        for name, figure, meaning in headline(stats):
             typer.echo(f"  {name:<13} {figure:>9}  {meaning}")
-        for note in notes(facts):
+        for note in notes(stats):
             typer.echo(f"  {note}")
         return
     from keepstep.tools.report.page import page
 
-    file = Path(html) if html else found.path / PAGE
+    file = Path(html) if html else found.path / DEFAULT_HTML_FILE
     try:
-        file.write_text(page(facts), encoding="utf-8")
+        file.write_text(page(stats), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror or error}") from None
     typer.echo(f"{file}: {found}")

@@ -32,7 +32,7 @@ def run(
     given = torchrun_flags.with_environment(ctx.obj, os.environ)
     as_script = given.get("run_path") is not None  # takes precedence, as in torchrun
     module, no_python = (given.get(key) is not None and not as_script for key in ("module", "no_python"))
-    chosen = options.choose(
+    resolved = options.resolve_run_options(
         given,
         script=script,
         args=tuple(args or ()),
@@ -42,16 +42,16 @@ def run(
         directory=Path.cwd(),
     )
     if os.environ.get("KEEPSTEP_DISABLE") == "1":
-        from keepstep.launcher.torchrun import hand_over
+        from keepstep.launcher.torchrun import exec_torchrun
 
-        hand_over(chosen)
-    remarks = torchrun_flags.check(given, several_nodes=chosen.endpoint is not None)
+        exec_torchrun(resolved)
+    warnings = torchrun_flags.check(given, several_nodes=resolved.endpoint is not None)
     # Import the servers only now, so that a bad flag is reported quickly.
-    if chosen.joins:
+    if resolved.joins:
         from keepstep.launcher.node import join
 
-        assert chosen.node is not None and chosen.endpoint is not None
-        raise typer.Exit(join(chosen.node, chosen.endpoint, remarks, working_dir=os.getcwd()))
+        assert resolved.node is not None and resolved.endpoint is not None
+        raise typer.Exit(join(resolved.node, resolved.endpoint, warnings, working_dir=os.getcwd()))
     from keepstep.launcher.head import launch
 
-    raise typer.Exit(launch(chosen, remarks))
+    raise typer.Exit(launch(resolved, warnings))

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.job_options import Join, TokenFile, asked_by, find_job
+from keepstep.cli.job_options import Join, TokenFile, find_job, job_flags
 from keepstep.cli.output import warn
 
 
@@ -26,15 +26,15 @@ def status(
     from keepstep.client.views.status import MAX_ROWS
 
     found = find_job(run_dir, run, join, token_file)
-    asked = asked_by(run_dir or run, join, token_file)
-    most = None if as_json else MAX_ROWS
+    flags = job_flags(run_dir or run, join, token_file)
+    max_rows = None if as_json else MAX_ROWS
     if watch:
-        _watch(found, as_json, asked, most)
+        _watch(found, as_json, flags, max_rows)
         return
-    _print(status_of(found, most), as_json, asked)
+    _print(status_of(found, max_rows), as_json, flags)
 
 
-def _watch(job: Any, as_json: bool, asked: str, most: int | None) -> None:
+def _watch(job: Any, as_json: bool, flags: str, max_rows: int | None) -> None:
     """Poll until the job ends. Redraw in place on a terminal; otherwise print each change."""
     import sys
 
@@ -45,17 +45,17 @@ def _watch(job: Any, as_json: bool, asked: str, most: int | None) -> None:
         from rich.live import Live
 
         with Live(auto_refresh=False) as live:
-            for now in watch_status(job, most, warn):
-                live.update(status_group(now, asked), refresh=True)
+            for now in watch_status(job, max_rows, warn):
+                live.update(status_group(now, flags), refresh=True)
         return
     shown: Any = None
-    for now in watch_status(job, most, warn):
+    for now in watch_status(job, max_rows, warn):
         if now != shown:
-            _print(now, as_json, asked, compact=True)
+            _print(now, as_json, flags, compact=True)
             shown = now
 
 
-def _print(status: dict[str, Any], as_json: bool, asked: str, *, compact: bool = False) -> None:
+def _print(status: dict[str, Any], as_json: bool, flags: str, *, compact: bool = False) -> None:
     import json
 
     if as_json:
@@ -67,6 +67,6 @@ def _print(status: dict[str, Any], as_json: bool, asked: str, *, compact: bool =
     from keepstep.client.views.status import status_parts
 
     console = Console()
-    for part in status_parts(status, asked):
+    for part in status_parts(status, flags):
         # Do not wrap text, so that suggested commands can be copied.
         console.print(part, soft_wrap=isinstance(part, Text))

@@ -14,9 +14,9 @@ from keepstep.core.process_status import say_status
 from keepstep.core.replicas.formatting import counted, size
 
 AXIS_WIDTH = 48
-MAX_STANDS = 24
+MAX_RANK_STATES = 24
 # The suggested action for a closed incident, by its resolution.
-_TO_DO = {
+_ACTIONS = {
     "rebuilt": "none for training; check with `keepstep status` that a spare is left for the next failure",
     "same_map": "no worker died; if this recurs, measure the links between the nodes with `keepstep doctor --run "
     "DIR`",
@@ -32,17 +32,17 @@ _TO_DO = {
 }
 
 
-def in_two_lines(incident: Mapping[str, Any], now_s: float | None = None) -> str:
+def format_summary(incident: Mapping[str, Any], now_s: float | None = None) -> str:
     """Summarize an incident in two lines: its time and reason, then its outcome. `now_s` is Unix time."""
     when, number = _clock(incident), f"{incident['number']:>3}"
     if when:
         when += f" ({span((time.time() if now_s is None else now_s) - incident['time_s'])} ago)"
-    return f"{number}  {when}  {incident.get('reason', '')}\n{'':>3}  {outcome_and_price(incident)}"
+    return f"{number}  {when}  {incident.get('reason', '')}\n{'':>3}  {format_outcome(incident)}"
 
 
-def outcome_and_price(incident: Mapping[str, Any]) -> str:
+def format_outcome(incident: Mapping[str, Any]) -> str:
     """Describe the outcome, duration and lost steps; in observe mode, the action that was skipped."""
-    if would := _would(incident):
+    if would := _skipped_action(incident):
         return f"{_outcome(incident)}: {would}"
     if incident["state"] == "open":
         return _outcome(incident)
@@ -61,13 +61,13 @@ def span(seconds: float) -> str:
     return f"{minutes // 60} h {minutes % 60} min" if minutes < 48 * 60 else f"{minutes // 1440} days"
 
 
-def story(incident: Mapping[str, Any]) -> str:
+def format_incident(incident: Mapping[str, Any]) -> str:
     """Describe an incident in full, as plain text."""
     lines = [f"incident {incident['number']}: {incident.get('reason', '')}", ""]
     evidence = incident.get("evidence") or {}
     facts = {
         "when": _clock(incident),
-        "cause": "planned migration" if _is_move(incident) else incident.get("cause"),
+        "cause": "planned migration" if _is_migration(incident) else incident.get("cause"),
         "victims": "; ".join(
             f"rank {victim['rank']} (worker {victim['worker']} on {victim['node']})"
             + (f": {victim['reason']}" if victim["reason"] != incident.get("reason") else "")
@@ -75,21 +75,21 @@ def story(incident: Mapping[str, Any]) -> str:
         ),
         "blame": _blame(incident),
         "decision": _decision(incident),
-        "not done": _would(incident),
-        "plan": _verdict(incident),
+        "not done": _skipped_action(incident),
+        "plan": _recovery_plan(incident),
         "outcome": _outcome(incident),
         "inexact": incident.get("inexact_reason"),
         "steps lost": incident.get("steps_lost", 0),
         "recomputed": incident.get("steps_recomputed", 0),
         "copied": _copied(incident),
-        "to do": _to_do(incident),
+        "to do": _suggested_action(incident),
     }
     lines += [f"  {name:<11} {value}" for name, value in facts.items() if value not in (None, "")]
-    lines += _moves(evidence.get("moves") or (), incident)
+    lines += _migrations(evidence.get("moves") or (), incident)
     lines += timeline(incident)
-    lines += _stands(incident)
+    lines += _rank_states(incident)
     lines += _files(incident)
-    lines += _seen({worker: facts for worker, facts in evidence.items() if worker != "moves"})
+    lines += _observations({worker: facts for worker, facts in evidence.items() if worker != "moves"})
     return "\n".join(lines)
 
 
@@ -143,7 +143,7 @@ def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: fl
         for name, start, end in [(".", 0.0, begun), *parts, ("-", done, resumed)]:
             start = max(0.0, start)
             bar = _bar(announced + start, max(0.0, end - start), whole, name[0]).replace("▏", name[0])
-            drawn = _over(drawn, bar)
+            drawn = _overlay(drawn, bar)
         # A member without a rank was a migration source, and took part only until the switch.
         left = member.get("rank") is None
         who = f"worker {member['worker']}" if left else f"rank {member['rank']}"
@@ -172,14 +172,14 @@ def member_parts(member: Mapping[str, Any]) -> list[tuple[str, float, float]]:
     return [part for part in parts if part[2] > part[1]]
 
 
-def _over(below: str, above: str) -> str:
+def _overlay(below: str, above: str) -> str:
     """Overlay two lines of text. Where both have a character, the one already drawn in `below` stays."""
     width = max(len(below), len(above))
     pairs = zip(below.ljust(width), above.ljust(width), strict=True)
     return "".join(mark if mark != " " else other for mark, other in pairs)
 
 
-def _moves(moves: Sequence[Mapping[str, Any]], incident: Mapping[str, Any]) -> list[str]:
+def _migrations(moves: Sequence[Mapping[str, Any]], incident: Mapping[str, Any]) -> list[str]:
     """List each migration with its reason and the work done before the switch."""
     lines = ["", "  migrated while training continued"] if moves else []
     for move in moves:
@@ -198,10 +198,10 @@ def _moves(moves: Sequence[Mapping[str, Any]], incident: Mapping[str, Any]) -> l
 # ---- diagnostics --------------------------------------------------------------------------------
 
 
-def _stands(incident: Mapping[str, Any]) -> list[str]:
+def _rank_states(incident: Mapping[str, Any]) -> list[str]:
     """List the state of each rank when the generation ended: dead ranks first, then by time waited."""
-    stands: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("stands") or []
-    if not stands:
+    states: Sequence[Mapping[str, Any]] = (incident.get("gathered") or {}).get("stands") or []
+    if not states:
         return []
     generation = (incident.get("gathered") or {}).get("generation")
     # An agent may have been queried before it saw its worker exit.
@@ -211,24 +211,24 @@ def _stands(incident: Mapping[str, Any]) -> list[str]:
         if victim.get("status") is not None
     }
     lines = ["", f"  rank states at the end of generation {generation}"]
-    for stand in stands[:MAX_STANDS]:
-        doing = f"step {stand['step']}, phase {str(stand['phase']).lower()}"
-        if not stand["alive"]:
-            doing += f", dead ({stand.get('ended') or ends.get(stand['worker'], 'cause unknown')})"
-        elif stand.get("state") == "T":
+    for state in states[:MAX_RANK_STATES]:
+        doing = f"step {state['step']}, phase {str(state['phase']).lower()}"
+        if not state["alive"]:
+            doing += f", dead ({state.get('ended') or ends.get(state['worker'], 'cause unknown')})"
+        elif state.get("state") == "T":
             doing += ", stopped"
-        elif stand["waited_s"]:
-            doing += f", waited {stand['waited_s']:.3f} s"
-        where = f", in {stand['at']}" if stand.get("at") else ""
+        elif state["waited_s"]:
+            doing += f", waited {state['waited_s']:.3f} s"
+        where = f", in {state['at']}" if state.get("at") else ""
         lines.append(
-            f"    rank {stand['rank']:<4} worker {stand['worker']:<4} on {stand['node']}: {doing}{where}"
+            f"    rank {state['rank']:<4} worker {state['worker']:<4} on {state['node']}: {doing}{where}"
         )
-    if len(stands) > MAX_STANDS:
-        lines.append(f"    ... and {len(stands) - MAX_STANDS} more (--json lists them all)")
+    if len(states) > MAX_RANK_STATES:
+        lines.append(f"    ... and {len(states) - MAX_RANK_STATES} more (--json lists them all)")
     return lines
 
 
-def _seen(evidence: Mapping[str, Any]) -> list[str]:
+def _observations(evidence: Mapping[str, Any]) -> list[str]:
     """List what the agents reported about each suspect worker before the decision."""
     lines: list[str] = []
     for worker, facts in evidence.items():
@@ -266,7 +266,7 @@ def _files(incident: Mapping[str, Any]) -> list[str]:
 # ---- summary fields -----------------------------------------------------------------------------
 
 
-def _would(incident: Mapping[str, Any]) -> str:
+def _skipped_action(incident: Mapping[str, Any]) -> str:
     """Return the action that observe mode decided on but did not take."""
     return str((incident.get("would") or {}).get("text", ""))
 
@@ -306,20 +306,20 @@ def _outcome(incident: Mapping[str, Any]) -> str:
     return outcome if incident.get("bit_exact", True) else f"{outcome}, not bit for bit"
 
 
-def _to_do(incident: Mapping[str, Any]) -> str:
+def _suggested_action(incident: Mapping[str, Any]) -> str:
     """Return the suggested action for the on-call engineer. The runbook has the details."""
     if incident["state"] == "open":
         return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
-    words = _TO_DO.get(str(incident.get("resolution")), "")
+    words = _ACTIONS.get(str(incident.get("resolution")), "")
     return words if incident.get("bit_exact", True) else f'{words}; docs/operations.md, "Alert: inexact"'
 
 
 def _copied(incident: Mapping[str, Any]) -> str:
     count = incident.get("transfer_bytes") or 0
-    return f"{size(count)} of state{' at the switch' if _is_move(incident) else ''}" if count else ""
+    return f"{size(count)} of state{' at the switch' if _is_migration(incident) else ''}" if count else ""
 
 
-def _verdict(incident: Mapping[str, Any]) -> str | None:
+def _recovery_plan(incident: Mapping[str, Any]) -> str | None:
     """Describe the recovery plan, or for a migration without failures, the step of the switch."""
     if incident.get("resolution") == "moved" and incident.get("target") is not None:
         return f"all ranks switched after {counted(incident['target'], 'committed step')}"
@@ -327,7 +327,7 @@ def _verdict(incident: Mapping[str, Any]) -> str | None:
     return verdict
 
 
-def _is_move(incident: Mapping[str, Any]) -> bool:
+def _is_migration(incident: Mapping[str, Any]) -> bool:
     """Return whether the incident is a planned migration in which no worker died."""
     return incident.get("cause") == "migration" and not incident.get("victims")
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from keepstep.client.views.incident import outcome_and_price, span
+from keepstep.client.views.incident import format_outcome, span
 from keepstep.core.replicas.formatting import counted
 from keepstep.ledger.incidents import PHASES
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 MAX_ROWS = 64  # larger jobs list only unusual rows
-MAX_AWAY_TOLD = 4
+MAX_UNREACHABLE_LINES = 4
 _STATE_STYLES = {
     "playing": "green",
     "hot": "magenta",
@@ -45,8 +45,8 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
     from rich.table import Table
     from rich.text import Text
 
-    told = {name: status[name] for name in ("step", "generation") if status[name] is not None}
-    words = [status["job"], status["state"], *(f"{name} {value}" for name, value in told.items())]
+    fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
+    words = [status["job"], status["state"], *(f"{name} {value}" for name, value in fields.items())]
     title = Text("  ".join(words), style="bold")
     if not status["workers"]:
         return title
@@ -88,12 +88,12 @@ def protection_line(status: Mapping[str, Any]) -> str:
     """Return a warning if a failure would not be recovered, and otherwise an empty string."""
     if status.get("mode") == "observe":
         return "observe mode: failures are detected and reported, but not recovered"
-    shield = status.get("protection")
-    if not shield or shield["on"]:
+    protection = status.get("protection")
+    if not protection or protection["on"]:
         return ""
-    ranks = ", ".join(map(str, shield["ranks"][:8])) + (", ..." if len(shield["ranks"]) > 8 else "")
-    whom = f" for rank {ranks}" if ranks else ""
-    return f"protection off{whom}: {shield['reason']}"
+    ranks = ", ".join(map(str, protection["ranks"][:8])) + (", ..." if len(protection["ranks"]) > 8 else "")
+    scope = f" for rank {ranks}" if ranks else ""
+    return f"protection off{scope}: {protection['reason']}"
 
 
 def node_table(status: Mapping[str, Any]) -> RenderableType | None:
@@ -121,7 +121,7 @@ def node_table(status: Mapping[str, Any]) -> RenderableType | None:
         table.add_row(
             str(node["node"]),
             Text(state, style="" if node in troubled else "green"),
-            _shortened(node["ranks"]),
+            _format_ranks(node["ranks"]),
             "-" if status["generation"] is None else str(node["spares"]),
             str(node.get("slots") or "-"),
             labels,
@@ -129,7 +129,7 @@ def node_table(status: Mapping[str, Any]) -> RenderableType | None:
     return table
 
 
-def _shortened(ranks: Sequence[int]) -> str:
+def _format_ranks(ranks: Sequence[int]) -> str:
     """Format ranks as ranges, such as "0-7, 12"."""
     parts: list[list[int]] = []
     for rank in sorted(ranks):
@@ -140,7 +140,7 @@ def _shortened(ranks: Sequence[int]) -> str:
     return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in parts)
 
 
-def standing_lines(status: Mapping[str, Any]) -> list[str]:
+def summary_lines(status: Mapping[str, Any]) -> list[str]:
     """Return the lines below the tables: protection, spares, backups, failover, migrations and backfill."""
     lines = []
     if off := protection_line(status):
@@ -150,12 +150,12 @@ def standing_lines(status: Mapping[str, Any]) -> list[str]:
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))
-    lines += _away_lines(status.get("nodes") or ())
-    if unkept := status.get("unkept_ranks"):
-        lines.append(f"per-rank state without a backup: ranks {_shortened(unkept)}")
-    if len(deputies := status.get("deputies") or ()) > 1:
-        lines.append(f"if the controller fails, one of {', '.join(deputies)} will replace it")
-    lines += [_move_line(move) for move in status.get("moves") or ()]
+    lines += _unreachable_agent_lines(status.get("nodes") or ())
+    if without_backup := status.get("unkept_ranks"):
+        lines.append(f"per-rank state without a backup: ranks {_format_ranks(without_backup)}")
+    if len(followers := status.get("deputies") or ()) > 1:
+        lines.append(f"if the controller fails, one of {', '.join(followers)} will replace it")
+    lines += [_migration_line(move) for move in status.get("moves") or ()]
     lines += [f"node {node} is drained: {why}" for node, why in (status.get("draining") or {}).items()]
     stages = Counter(str(job["stage"]) for job in status.get("fill") or ())
     if stages:
@@ -176,21 +176,27 @@ def _spares_line(spares: Mapping[str, int], wanted: int, slots_free: int) -> str
     return f"{line} of {wanted}, and no free slot: add a node (keepstep agent --join)"
 
 
-def _away_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+def _unreachable_agent_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
     """List the unreachable agents that have ranks, each with a suggested fix."""
-    away = [node for node in nodes if node["ranks"] and node.get("state") in ("silent", "disconnected")]
-    cures = {
+    unreachable = [
+        node for node in nodes if node["ranks"] and node.get("state") in ("silent", "disconnected")
+    ]
+    fixes = {
         "silent": "check its machine and network",
         "disconnected": "restart it with the same command, and it will adopt its workers",
     }
     lines = [
-        f"the agent of {node['node']} is {node['state']} (ranks {_shortened(node['ranks'])}): {cures[node['state']]}"
-        for node in away[:MAX_AWAY_TOLD]
+        f"the agent of {node['node']} is {node['state']} (ranks {_format_ranks(node['ranks'])}): {fixes[node['state']]}"
+        for node in unreachable[:MAX_UNREACHABLE_LINES]
     ]
-    return lines + ([f"... and {len(away) - MAX_AWAY_TOLD} more"] if len(away) > MAX_AWAY_TOLD else [])
+    return lines + (
+        [f"... and {len(unreachable) - MAX_UNREACHABLE_LINES} more"]
+        if len(unreachable) > MAX_UNREACHABLE_LINES
+        else []
+    )
 
 
-def _move_line(move: Mapping[str, Any]) -> str:
+def _migration_line(move: Mapping[str, Any]) -> str:
     """Describe a migration's stage and reason."""
     target = "" if move["target"] is None else f" to worker {move['target']}"
     waits = f", waiting for {move['waits']}" if move["waits"] else ""
@@ -217,7 +223,7 @@ def waiting_line(status: Mapping[str, Any], now_s: float | None = None) -> str:
     return f"waiting for {status['waiting_for']}{limit}"
 
 
-def silence_line(status: Mapping[str, Any]) -> str:
+def controller_down_line(status: Mapping[str, Any]) -> str:
     """Explain why an unfinished job's controller is not responding, the effect on training, and the fix."""
     if where := status.get("goes_on_at"):
         token = shlex.quote(f"{status['run_dir']}/token")
@@ -245,18 +251,16 @@ def silence_line(status: Mapping[str, Any]) -> str:
     if status.get("ranks_beside"):
         training = f"The ranks on its node exited with it, and THE OTHER RANKS WAIT for them, {limit}"
     return (
-        f"{gone}\n  {training}\n{_heirs_line(status)}"
+        f"{gone}\n  {training}\n{_failover_line(status)}"
         "  restart it within that time; the nodes will reconnect, and failed ranks will be recovered:\n"
         f"  {status['again']}"
     )
 
 
-def _heirs_line(status: Mapping[str, Any]) -> str:
-    if not (heirs := status.get("heirs")):
+def _failover_line(status: Mapping[str, Any]) -> str:
+    if not (candidates := status.get("heirs")):
         return ""
-    return (
-        f"  One of {', '.join(heirs)} should replace it within 30 seconds: check again then. If none does,\n"
-    )
+    return f"  One of {', '.join(candidates)} should replace it within 30 seconds: check again then. If none does,\n"
 
 
 def _maybe_dead(status: Mapping[str, Any]) -> str:
@@ -268,16 +272,16 @@ def _maybe_dead(status: Mapping[str, Any]) -> str:
     if not status.get("again"):
         return f"{dead}, and so are its workers: restart the job from the script's own checkpoint\n"
     return (
-        f"{_heirs_line(status)}{dead}: restart it within 10 minutes of its death "
+        f"{_failover_line(status)}{dead}: restart it within 10 minutes of its death "
         "(this is safe even if it is still running):\n"
         f"  {status['again']}\n"
     )
 
 
-def incident_line(incident: Mapping[str, Any] | None, *, asked: str = "", now_s: float | None = None) -> str:
+def incident_line(incident: Mapping[str, Any] | None, *, flags: str = "", now_s: float | None = None) -> str:
     """Summarize the latest incident: its age, reason, and outcome or progress.
 
-    `asked` holds the flags that select the job, for the suggested command. `now_s` is Unix time.
+    `flags` holds the flags that select the job, for the suggested command. `now_s` is Unix time.
     """
     if incident is None:
         return ""
@@ -287,14 +291,14 @@ def incident_line(incident: Mapping[str, Any] | None, *, asked: str = "", now_s:
     lines = [f"incident {incident['number']}{when}: {incident.get('reason', '')}"]
     if incident["state"] == "open":
         phases = incident.get("phases_s", {})
-        told = "  ".join(f"{name} {phases[name]:.3f} s" for name in PHASES if phases.get(name))
-        lines += [f"  so far: {told}"] if told else []
+        fields = "  ".join(f"{name} {phases[name]:.3f} s" for name in PHASES if phases.get(name))
+        lines += [f"  so far: {fields}"] if fields else []
     else:
-        lines.append(f"  {outcome_and_price(incident)}")
+        lines.append(f"  {format_outcome(incident)}")
     blame = incident.get("blame") or {}
     if blame.get("kind", "nobody") != "nobody":
         lines.append(f"  {blame['text']}")
-    lines.append(f"  more: keepstep incidents show {incident['number']}{asked}")
+    lines.append(f"  more: keepstep incidents show {incident['number']}{flags}")
     return "\n".join(lines)
 
 
@@ -307,29 +311,29 @@ def end_line(status: Mapping[str, Any]) -> str:
     )
 
 
-def status_group(status: dict[str, Any], asked: str = "") -> RenderableType:
+def status_group(status: dict[str, Any], flags: str = "") -> RenderableType:
     from rich.console import Group
 
-    return Group(*status_parts(status, asked))
+    return Group(*status_parts(status, flags))
 
 
-def status_parts(status: dict[str, Any], asked: str) -> list[RenderableType]:
+def status_parts(status: dict[str, Any], flags: str) -> list[RenderableType]:
     """Return the status display in order: ranks, nodes, summary lines, the latest incident and the end.
 
-    `asked` holds the flags that select the job, for suggested commands.
+    `flags` holds the flags that select the job, for suggested commands.
     """
     from rich.text import Text
 
-    lines = standing_lines(status)
+    lines = summary_lines(status)
     if status["incident"] is not None:
-        lines.append(incident_line(status["incident"], asked=asked))
+        lines.append(incident_line(status["incident"], flags=flags))
     if status["exit_code"] is not None:
         lines.append(end_line(status))
     elif status["waiting_for"]:
         lines.append(waiting_line(status))
     elif status["state"] in ("lost", "unreachable"):
-        lines.append(silence_line(status))
+        lines.append(controller_down_line(status))
     nodes = node_table(status)
-    loud = (protection_line(status), silence_line(status))
-    texts = [Text(line, style="bold red" if line in loud else "") for line in lines]
+    alerts = (protection_line(status), controller_down_line(status))
+    texts = [Text(line, style="bold red" if line in alerts else "") for line in lines]
     return [rank_table(status), *([nodes] if nodes is not None else []), *texts]

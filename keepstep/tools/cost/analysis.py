@@ -9,10 +9,10 @@ from typing import Any
 
 from keepstep.tools.cost.closed_form import goodput
 from keepstep.tools.cost.inputs import YEAR_H, Inputs
-from keepstep.tools.cost.simulation import World, simulate
+from keepstep.tools.cost.simulation import Deviations, simulate
 from keepstep.tools.cost.strategies import Strategy, migration, strategies
 
-MOST_SPARES = 1_000
+MAX_SPARES = 1_000
 QUOTED = (0.5, 0.3)  # the shares of theoretical performance that vendors quote for clusters
 
 
@@ -40,7 +40,7 @@ class Spares:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Influence:
+class Sensitivity:
     """The annual cost with one input halved and doubled, for the user's checkpoints and for live migration."""
 
     name: str
@@ -57,17 +57,19 @@ class Analysis:
     """Everything that `keepstep cost` prints."""
 
     inputs: Inputs
-    world: World
+    deviations: Deviations
     rows: tuple[Row, ...]
     spares: tuple[Spares, ...]
-    influences: tuple[Influence, ...]
+    sensitivities: tuple[Sensitivity, ...]
     quoted: dict[float, float]  # goodput -> the mean time to failure that results in it
 
     def row(self, key: str) -> Row | None:
         return next((row for row in self.rows if row.strategy.key == key), None)
 
 
-def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: World | None = None) -> Analysis:
+def analyse(
+    inputs: Inputs, *, failures: int = 10_000, seed: int = 1, deviations: Deviations | None = None
+) -> Analysis:
     """Evaluate every strategy with both the closed form and the simulation."""
     rows = []
     for strategy in strategies(inputs):
@@ -76,7 +78,9 @@ def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: Wor
             Row(
                 strategy=strategy,
                 goodput=share,
-                simulated=simulate(strategy, inputs, failures=failures, seed=seed, world=world).goodput,
+                simulated=simulate(
+                    strategy, inputs, failures=failures, seed=seed, deviations=deviations
+                ).goodput,
                 wasted_gpu_h=(1 - share) * inputs.gpus * YEAR_H,
                 idle_gpu_h=strategy.idle_gpus * YEAR_H,
                 money=yearly(strategy, inputs),
@@ -86,10 +90,10 @@ def analyse(inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: Wor
     units = sorted({inputs.node_gpus, 1}, reverse=True)
     return Analysis(
         inputs=inputs,
-        world=world or World(),
+        deviations=deviations or Deviations(),
         rows=tuple(rows),
         spares=tuple(best_spares(inputs, unit) for unit in units),
-        influences=tuple(influences(inputs)),
+        sensitivities=tuple(sensitivities(inputs)),
         quoted={share: mttf_for(share, inputs) for share in QUOTED},
     )
 
@@ -104,14 +108,14 @@ def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
     away = (
         inputs.resolved * inputs.lead_time_h / inputs.mttf_h
     )  # mean number of machines in repair, if spares never ran out
-    most = min(MOST_SPARES, math.ceil(away + 6 * math.sqrt(away) + 3))
+    most = min(MAX_SPARES, math.ceil(away + 6 * math.sqrt(away) + 3))
     costs = [yearly(migration(inputs, count, unit_gpus), inputs) for count in range(most + 1)]
     count = costs.index(min(costs))
     idle = count * unit_gpus * YEAR_H * inputs.gpu_hour
     return Spares(unit_gpus=unit_gpus, count=count, money=costs[count], idle_money=idle)
 
 
-def influences(inputs: Inputs) -> list[Influence]:
+def sensitivities(inputs: Inputs) -> list[Sensitivity]:
     """Return the sensitivities, largest first. Price and GPU count scale all costs and are omitted."""
     changes: dict[str, Callable[[float], Inputs]] = {
         "mean time to failure": lambda f: replace(inputs, mttf_h=inputs.mttf_h * f),
@@ -129,13 +133,13 @@ def influences(inputs: Inputs) -> list[Influence]:
     for name, change in changes.items():
         half, double = change(0.5), change(2.0)
         found.append(
-            Influence(
+            Sensitivity(
                 name=name,
                 today=(yearly(strategies(half)[0], half), yearly(strategies(double)[0], double)),
                 migrating=(yearly(migration(half), half), yearly(migration(double), double)),
             )
         )
-    return sorted(found, key=lambda influence: -influence.swing)
+    return sorted(found, key=lambda sensitivity: -sensitivity.swing)
 
 
 def mttf_for(share: float, inputs: Inputs) -> float:
@@ -176,26 +180,26 @@ def body(analysis: Analysis) -> dict[str, Any]:
         ],
         "sensitivity": [
             {"input": i.name, "today": list(i.today), "migrating": list(i.migrating)}
-            for i in analysis.influences
+            for i in analysis.sensitivities
         ],
         "mttf_hours_for_goodput": {
             str(share): mttf if mttf < float("inf") else None for share, mttf in analysis.quoted.items()
         },
-        "against": against(analysis),
+        "against": caveats(analysis),
     }
 
 
-def against(analysis: Analysis) -> list[str]:
+def caveats(analysis: Analysis) -> list[str]:
     """Return the arguments against live migration, with this cluster's figures."""
     inputs = analysis.inputs
     today, moving = analysis.row("checkpoint"), analysis.row("migration")
     assert today is not None and moving is not None
-    said = []
+    sentences = []
     tuned = analysis.row("daly")
     if tuned is not None and tuned.money < today.money:
         extra = tuned.money - moving.money
         more = f"saves {money(extra)} more" if extra >= 0 else f"costs {money(-extra)} more than that"
-        said.append(
+        sentences.append(
             f"A well-tuned checkpoint interval alone ({hours(tuned.strategy.interval_h)}) reaches "
             f"{tuned.goodput:.1%} goodput and saves {money(today.money - tuned.money)} a year at no "
             f"extra cost; live migration {more}."
@@ -203,23 +207,23 @@ def against(analysis: Analysis) -> list[str]:
     cheapest = min(analysis.rows, key=lambda row: row.money)
     if cheapest is not moving:
         note = ", though with smaller batches while a group is down" if cheapest.strategy.groups else ""
-        said.append(
+        sentences.append(
             f"With these inputs, the cheapest strategy is {cheapest.strategy.name}: "
             f"{money(cheapest.money)}{note}."
         )
     spares = max(1, moving.strategy.spares)
     year = YEAR_H * inputs.gpu_hour
-    said.append(
+    sentences.append(
         f"Spares are idle: {spares} cost{'s' if spares == 1 else ''} {money(spares * inputs.node_gpus * year)} "
         f"a year as whole nodes, or {money(spares * year)} as single ranks, but replacing a lost node "
         f"takes {inputs.node_gpus} single ranks."
     )
-    said.append(
+    sentences.append(
         f"The model assumes that {inputs.resolved:.0%} of failures are resolved, each in "
         f"{hours(inputs.recovery_h)}. Use your own measurements instead (`keepstep simulate` replays "
         "your failure trace)."
     )
-    return said
+    return sentences
 
 
 def money(amount: float) -> str:

@@ -19,11 +19,11 @@ DEFAULT_PER_1000_NODE_DAYS = 6.5
 
 def job_mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: float) -> float:
     """Return the job's mean time to failure in hours, from the one rate option that was given."""
-    told = [name for name, value in given.items() if value is not None]
-    if len(told) > 1:
-        raise UsageError(f"{' and '.join(told)} are mutually exclusive")
-    name = told[0] if told else "--failures-per-1000-node-days"
-    value: Any = given[name] if told else DEFAULT_PER_1000_NODE_DAYS
+    names = [name for name, value in given.items() if value is not None]
+    if len(names) > 1:
+        raise UsageError(f"{' and '.join(names)} are mutually exclusive")
+    name = names[0] if names else "--failures-per-1000-node-days"
+    value: Any = given[name] if names else DEFAULT_PER_1000_NODE_DAYS
     if name == "--failures-per-1000-node-days":
         per_node_day = value / 1000
     elif name == "--failures-per-gpu-hour":

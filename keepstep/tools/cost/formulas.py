@@ -9,7 +9,7 @@ import math
 
 
 def young_interval(write: float, mttf: float) -> float:
-    """Return the first-order optimal checkpoint interval, sqrt(2 write mttf). Source: Young, CACM 17 (1974)."""
+    """Return the first-order optimal checkpoint interval. Source: Young, CACM 17 (1974)."""
     return math.sqrt(2 * write * mttf)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 
 from keepstep.tools.cost.analysis import Analysis
-from keepstep.tools.cost.tables import Table, given, tables, words
+from keepstep.tools.cost.tables import Table, describe_inputs, tables, text_sections
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; max-width: 62rem; margin: 2rem auto; padding: 0 1rem }
@@ -26,12 +26,12 @@ def page(analysis: Analysis, picture: bytes) -> str:
         '<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">',
         f"<title>What failures cost</title><style>{_STYLE}</style></head><body>",
         "<h1>What failures cost</h1>",
-        *(f"<p>{escape(sentence)}</p>" for sentence in given(analysis)),
+        *(f"<p>{escape(sentence)}</p>" for sentence in describe_inputs(analysis)),
         f'<img alt="Cost of each strategy" src="data:image/png;base64,{b64encode(picture).decode("ascii")}">',
     ]
     for table in tables(analysis):
         parts += [f"<h2>{escape(table.title)}</h2>", _table(table)]
-    for title, sentences in words(analysis):
+    for title, sentences in text_sections(analysis):
         parts += [f"<h2>{escape(title)}</h2>", _list(sentences)]
     parts.append("</body></html>")
     return "\n".join(parts) + "\n"

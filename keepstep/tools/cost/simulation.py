@@ -15,7 +15,7 @@ from keepstep.tools.cost.strategies import Strategy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class World:
+class Deviations:
     """Deviations from the assumptions of the formulas. By default there are none.
 
     Attributes:
@@ -39,14 +39,14 @@ class World:
         if self.together_units < 1 or self.lead_spread < 0 or self.offender_h <= 0:
             raise ValueError("together_units must be at least 1, lead_spread 0 or more, offender_h above 0")
 
-    def struck(self, rng: Random) -> int:
+    def draw_machines(self, rng: Random) -> int:
         """Draw the number of machines in a new failure. A repeat failure always involves one."""
         return self.together_units if self.together and rng.random() < self.together else 1
 
-    def relapses_h(self, machines: int, from_h: float, rng: Random) -> list[float]:
+    def repeat_failures_h(self, machines: int, from_h: float, rng: Random) -> list[float]:
         """Draw the times at which still-faulty repaired machines fail again, if in use from `from_h`."""
-        uncured = sum(rng.random() < self.offenders for _ in range(machines)) if self.offenders else 0
-        return [from_h + rng.expovariate(1 / self.offender_h) for _ in range(uncured)]
+        faulty = sum(rng.random() < self.offenders for _ in range(machines)) if self.offenders else 0
+        return [from_h + rng.expovariate(1 / self.offender_h) for _ in range(faulty)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,40 +65,45 @@ class Simulated:
 
 
 def simulate(
-    strategy: Strategy, inputs: Inputs, *, failures: int = 10_000, seed: int = 1, world: World | None = None
+    strategy: Strategy,
+    inputs: Inputs,
+    *,
+    failures: int = 10_000,
+    seed: int = 1,
+    deviations: Deviations | None = None,
 ) -> Simulated:
     """Simulate a job for the given number of failures."""
     if failures < 1:
         raise ValueError(f"failures must be at least 1, not {failures}")
     rng = Random(seed)
     if strategy.groups:
-        return _drop_groups(strategy, inputs.mttf_h, failures, rng, world or World())
-    return _Run(strategy, inputs, world or World(), rng).through(failures)
+        return _drop_groups(strategy, inputs.mttf_h, failures, rng, deviations or Deviations())
+    return _Run(strategy, inputs, deviations or Deviations(), rng).through(failures)
 
 
 class _Run:
     """A simulated job: its progress since the last checkpoint, its remaining downtime and its spares."""
 
-    def __init__(self, strategy: Strategy, inputs: Inputs, world: World, rng: Random) -> None:
-        self.strategy, self.inputs, self.world, self.rng = strategy, inputs, world, rng
+    def __init__(self, strategy: Strategy, inputs: Inputs, deviations: Deviations, rng: Random) -> None:
+        self.strategy, self.inputs, self.deviations, self.rng = strategy, inputs, deviations, rng
         self.now_h = self.trained_h = self.position_h = self.down_h = 0.0
         self.restarting = False
         self.returns: list[tuple[float, bool]] = []  # (time a used spare returns, whether it is faulty)
-        self.parked = [False] * strategy.spares  # idle spares; True if it will fail again
-        self.relapses: list[float] = []
+        self.idle = [False] * strategy.spares  # idle spares; True if it will fail again
+        self.repeat_failures: list[float] = []
         self.in_place = self.no_spare = 0
         self.segment_h = strategy.interval_h * (1 + strategy.overhead) + strategy.write_h
 
     def through(self, failures: int) -> Simulated:
         next_h = self._gap_h()
         for _ in range(failures):
-            if self.relapses and self.relapses[0] < next_h:
-                self._go_on_until(heapq.heappop(self.relapses))
+            if self.repeat_failures and self.repeat_failures[0] < next_h:
+                self._advance_to(heapq.heappop(self.repeat_failures))
                 self._fail(machines=1)
             else:
-                self._go_on_until(next_h)
+                self._advance_to(next_h)
                 next_h += self._gap_h()
-                self._fail(self.world.struck(self.rng))
+                self._fail(self.deviations.draw_machines(self.rng))
         return Simulated(
             goodput=self.trained_h / self.now_h if self.now_h else 0.0,
             failures=failures,
@@ -110,7 +115,7 @@ class _Run:
     def _gap_h(self) -> float:
         return self.rng.expovariate(1 / self.inputs.mttf_h)
 
-    def _go_on_until(self, when_h: float) -> None:
+    def _advance_to(self, when_h: float) -> None:
         gap_h = when_h - self.now_h
         self.now_h = when_h
         active_h = gap_h - self.down_h
@@ -131,51 +136,55 @@ class _Run:
         self.restarting = True
         self.position_h = 0.0
         self.down_h = self.strategy.restart_h
-        for when_h in self.world.relapses_h(machines, self.now_h + self.down_h, self.rng):
-            heapq.heappush(self.relapses, when_h)
+        for when_h in self.deviations.repeat_failures_h(machines, self.now_h + self.down_h, self.rng):
+            heapq.heappush(self.repeat_failures, when_h)
 
     def _take_spares(self, needed: int) -> bool:
         while self.returns and self.returns[0][0] <= self.now_h:
-            self.parked.append(heapq.heappop(self.returns)[1])
-        world = self.world
-        if len(self.parked) < needed:
+            self.idle.append(heapq.heappop(self.returns)[1])
+        deviations = self.deviations
+        if len(self.idle) < needed:
             return False
         for _ in range(needed):
-            if self.parked.pop(0):
-                heapq.heappush(self.relapses, self.now_h + self.rng.expovariate(1 / world.offender_h))
+            if self.idle.pop(0):
+                heapq.heappush(
+                    self.repeat_failures, self.now_h + self.rng.expovariate(1 / deviations.offender_h)
+                )
             back_h = self.inputs.lead_time_h
-            if world.lead_spread:
-                back_h *= self.rng.lognormvariate(-(world.lead_spread**2) / 2, world.lead_spread)
-            heapq.heappush(self.returns, (self.now_h + back_h, self.rng.random() < world.offenders))
+            if deviations.lead_spread:
+                back_h *= self.rng.lognormvariate(-(deviations.lead_spread**2) / 2, deviations.lead_spread)
+            heapq.heappush(self.returns, (self.now_h + back_h, self.rng.random() < deviations.offenders))
         return True
 
 
-def _drop_groups(strategy: Strategy, mttf_h: float, failures: int, rng: Random, world: World) -> Simulated:
+def _drop_groups(
+    strategy: Strategy, mttf_h: float, failures: int, rng: Random, deviations: Deviations
+) -> Simulated:
     """Simulate replica dropping. A failure in a group that is already down has no effect."""
     back_h = [0.0] * strategy.groups
-    relapses: list[tuple[float, int]] = []  # (time, group)
+    repeat_failures: list[tuple[float, int]] = []  # (time, group)
     now_h = lost_h = 0.0
     next_h = rng.expovariate(1 / mttf_h)
-    struck = 0
+    dropped = 0
     for _ in range(failures):
-        if relapses and relapses[0][0] < next_h:
-            (now_h, group), machines = heapq.heappop(relapses), 1
+        if repeat_failures and repeat_failures[0][0] < next_h:
+            (now_h, group), machines = heapq.heappop(repeat_failures), 1
         else:
-            now_h, group, machines = next_h, rng.randrange(strategy.groups), world.struck(rng)
+            now_h, group, machines = next_h, rng.randrange(strategy.groups), deviations.draw_machines(rng)
             next_h += rng.expovariate(1 / mttf_h)
         if back_h[group] <= now_h:
             back_h[group] = now_h + strategy.restart_h
-            for when_h in world.relapses_h(machines, back_h[group], rng):
-                heapq.heappush(relapses, (when_h, group))
+            for when_h in deviations.repeat_failures_h(machines, back_h[group], rng):
+                heapq.heappush(repeat_failures, (when_h, group))
             away = sum(until_h > now_h for until_h in back_h)
             # The failed group is down until its restart, and the others pause briefly.
             lost_h += strategy.restart_h / strategy.groups
             lost_h += strategy.recovery_h * (strategy.groups - away) / strategy.groups
-            struck += 1
+            dropped += 1
     return Simulated(
         goodput=max(0.0, 1 - lost_h / now_h) / (1 + strategy.overhead),
         failures=failures,
-        in_place=struck,
+        in_place=dropped,
         no_spare=0,
         hours=now_h,
     )

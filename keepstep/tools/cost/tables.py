@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.tools.cost.analysis import Analysis, against, count, hours, money
-from keepstep.tools.cost.simulation import World
+from keepstep.tools.cost.analysis import Analysis, caveats, count, hours, money
+from keepstep.tools.cost.simulation import Deviations
 
 LLAMA_MFU = "Llama 3 reports 38-43%"
 # As in docs/cost.md, which has their full sources.
@@ -74,15 +74,15 @@ def tables(analysis: Analysis) -> list[Table]:
             for one in analysis.spares
         ),
     )
-    influences = Table(
+    sensitivities = Table(
         title="Sensitivity: annual cost when one input is halved or doubled",
         columns=("input", "current, half", "double", "migrating, half", "double"),
-        rows=tuple((one.name, *map(money, (*one.today, *one.migrating))) for one in analysis.influences),
+        rows=tuple((one.name, *map(money, (*one.today, *one.migrating))) for one in analysis.sensitivities),
     )
-    return [strategies, spares, influences]
+    return [strategies, spares, sensitivities]
 
 
-def given(analysis: Analysis) -> list[str]:
+def describe_inputs(analysis: Analysis) -> list[str]:
     """Describe all inputs, including defaults, so that the reader can judge the figures."""
     one = analysis.inputs
     return [
@@ -98,10 +98,10 @@ def given(analysis: Analysis) -> list[str]:
     ]
 
 
-def words(analysis: Analysis) -> list[tuple[str, list[str]]]:
+def text_sections(analysis: Analysis) -> list[tuple[str, list[str]]]:
     """Return the text sections: caveats, the vendors' 30-50% figure in context, and the method."""
     return [
-        ("Arguments against live migration", against(analysis)),
+        ("Arguments against live migration", caveats(analysis)),
         ("A cluster at 30-50% of its theoretical performance", _quoted(analysis)),
         ("How this was calculated", _sources(analysis)),
     ]
@@ -132,22 +132,22 @@ def _sources(analysis: Analysis) -> list[str]:
         f"job; they differ by {worst:.1%} at most.",
         "Strategies without spares assume that a replacement machine is found within the restart "
         "time. The cost of keeping that machine ready is not included.",
-        *_unlike_the_formulas(analysis.world),
+        *_simulation_notes(analysis.deviations),
     ]
 
 
-def _unlike_the_formulas(world: World) -> list[str]:
+def _simulation_notes(deviations: Deviations) -> list[str]:
     """Explain which figures and strategies the simulation-only options affect."""
-    said = []
-    if world != World():
-        said.append(
+    notes = []
+    if deviations != Deviations():
+        notes.append(
             "--together, --offenders and --lead-spread affect only the simulated column. All other "
             "figures, including the cost, assume single failures and fully repaired machines."
         )
-    if world.together:
-        said.append(
+    if deviations.together:
+        notes.append(
             "Correlated failures penalize only live migration here, because they use up spares. A "
             "restart is assumed to find any number of replacements in time, and a rack to belong to "
             "one replica group."
         )
-    return said
+    return notes

@@ -6,7 +6,7 @@ from pathlib import Path
 from textwrap import wrap
 
 from keepstep.tools.cost.analysis import Analysis
-from keepstep.tools.cost.tables import given, tables, words
+from keepstep.tools.cost.tables import describe_inputs, tables, text_sections
 
 HEADING_WIDTH = 8
 
@@ -18,7 +18,7 @@ def show(analysis: Analysis) -> None:
     from rich.text import Text
 
     console = Console()
-    for sentence in given(analysis):
+    for sentence in describe_inputs(analysis):
         console.print(Text(sentence))
     for table in tables(analysis):
         drawn = Table(box=None, padding=(0, 1, 0, 0))
@@ -31,7 +31,7 @@ def show(analysis: Analysis) -> None:
         console.print()
         console.print(Text(table.title, style="bold"))
         console.print(drawn)
-    for title, sentences in words(analysis):
+    for title, sentences in text_sections(analysis):
         console.print()
         console.print(Text(title, style="bold"))
         for sentence in sentences:

@@ -9,8 +9,8 @@ from statistics import median
 
 from keepstep.client.step_reports import Reports
 
-CALM, STRUCK, MARK, INK = "#9ec5e8", "#1f4e79", "#c0392b", "#333333"
-SETTLED_STEP = 4
+BASELINE, FAULTED, MARK, INK = "#9ec5e8", "#1f4e79", "#c0392b", "#333333"
+WARMUP_STEPS = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,8 +38,8 @@ def step_times_s(reports: Reports, rank: int) -> dict[int, float]:
     return {step: times[step] - times[step - 1] for step in times if step - 1 in times}
 
 
-def draw_twin_runs(
-    path: Path, *, title: str, undisturbed: Reports, struck: Reports, mark: IncidentMark, identical: bool
+def draw_comparison(
+    path: Path, *, title: str, baseline: Reports, faulted: Reports, mark: IncidentMark, identical: bool
 ) -> None:
     """Write the PNG."""
     import matplotlib
@@ -54,23 +54,25 @@ def draw_twin_runs(
         )
         figure.suptitle(title, x=0.015, ha="left", fontsize=13, fontweight="bold", color=INK)
 
-        calm, hurt = mean_losses(undisturbed), mean_losses(struck)
-        loss_axes.plot(*_xy(calm), color=CALM, linewidth=6, solid_capstyle="round", label="baseline run")
-        loss_axes.plot(*_xy(hurt), color=STRUCK, linewidth=1.6, label="run with the kill")
+        baseline_losses, faulted_losses = mean_losses(baseline), mean_losses(faulted)
+        loss_axes.plot(
+            *_xy(baseline_losses), color=BASELINE, linewidth=6, solid_capstyle="round", label="baseline run"
+        )
+        loss_axes.plot(*_xy(faulted_losses), color=FAULTED, linewidth=1.6, label="run with the kill")
         loss_axes.set_ylabel("loss, mean over ranks")
-        verdict = "all losses match bit for bit" if identical else "the runs DIFFER"
-        loss_axes.legend(frameon=False, loc="upper right", title=verdict, alignment="right")
+        result = "all losses match bit for bit" if identical else "the runs DIFFER"
+        loss_axes.legend(frameon=False, loc="upper right", title=result, alignment="right")
 
-        calm_times = step_times_s(undisturbed, mark.rank)
-        hurt_times = step_times_s(struck, mark.rank)
-        time_axes.plot(*_xy(calm_times), color=CALM, linewidth=3)
-        time_axes.plot(*_xy(hurt_times), color=STRUCK, linewidth=1.3)
+        baseline_times = step_times_s(baseline, mark.rank)
+        faulted_times = step_times_s(faulted, mark.rank)
+        time_axes.plot(*_xy(baseline_times), color=BASELINE, linewidth=3)
+        time_axes.plot(*_xy(faulted_times), color=FAULTED, linewidth=1.3)
         time_axes.set_ylabel(f"seconds per step\n(rank {mark.rank})")
         time_axes.set_xlabel("step")
         time_axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
-        usual = median(calm_times.values()) if calm_times else 0.0
+        usual = median(baseline_times.values()) if baseline_times else 0.0
         # Ignore the slow first steps, which build buckets and caches and would flatten the rest.
-        settled = [seconds for step, seconds in hurt_times.items() if step >= SETTLED_STEP]
+        settled = [seconds for step, seconds in faulted_times.items() if step >= WARMUP_STEPS]
         time_axes.set_ylim(0, 1.15 * max([3 * usual, *settled]))
 
         for axes in (loss_axes, time_axes):

@@ -20,19 +20,19 @@ from rich.console import Console
 import keepstep
 from keepstep.client.step_reports import Comparison, Reports, compare, kill_to_next_new_step_s, recomputation
 from keepstep.errors import UsageError
-from keepstep.tools.demo.charts import IncidentMark, draw_twin_runs
+from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
 from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob, stoppable
 
 RANKS = 4
 SPARES = 1
 LIMIT_S = 1800.0
-STANDSTILL_S = 150.0  # allows for slow machines; a job without output for this long is stuck
-LEAST_STEPS = 20
+STALL_TIMEOUT_S = 150.0  # allows for slow machines; a job without output for this long is stuck
+MIN_STEPS = 20
 PRELOAD = "torch,torch.distributed.fsdp"  # otherwise each of the nine workers imports them
-SAID = "keepstep: "  # prefix of the launcher's own lines
+LAUNCHER_PREFIX = "keepstep: "  # prefix of the launcher's own lines
 PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # skipped; see status.progress_line
-ASK_EVERY_S = 0.5
+STATUS_INTERVAL_S = 0.5
 
 PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
 
@@ -90,19 +90,19 @@ def run_demo(console: Console, plan: Plan, out: Path) -> tuple[Outcome, Path | N
     script = find_example("gpt.py")
     folder = new_folder(out)
     with stoppable():
-        struck, harm, incident = run_struck(console, script, plan, folder / "struck")
-        undisturbed = run_undisturbed(console, script, plan, folder / "undisturbed")
+        faulted, sent, incident = run_with_fault(console, script, plan, folder / "struck")
+        baseline = run_baseline(console, script, plan, folder / "undisturbed")
 
-    outcome = judge(undisturbed, struck, harm, incident)
+    outcome = evaluate(baseline, faulted, sent, incident)
     if not importlib.util.find_spec("matplotlib"):
         return outcome, None
     chart = folder / "loss.png"
-    newest = max((ln.step for ln in struck.lines[plan.rank] if ln.time_s <= harm.at_s), default=-1)
-    draw_twin_runs(
+    newest = max((ln.step for ln in faulted.lines[plan.rank] if ln.time_s <= sent.at_s), default=-1)
+    draw_comparison(
         chart,
         title="A GPT of 1.3 million parameters on 4 ranks (HSDP 2×2), one killed",
-        undisturbed=undisturbed,
-        struck=struck,
+        baseline=baseline,
+        faulted=faulted,
         mark=IncidentMark(
             step=newest + 1, rank=plan.rank, lasted_s=outcome.kill_to_next_new_step_s or float("nan")
         ),
@@ -156,7 +156,7 @@ def launch(script: Path, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJ
     )
 
 
-def run_struck(
+def run_with_fault(
     console: Console, script: Path, plan: Plan, run_dir: Path
 ) -> tuple[Reports, Harm, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
@@ -166,70 +166,70 @@ def run_struck(
         launch(script, plan, run_dir, spares=SPARES) as job,
         DemoView(console, title, ranks=RANKS, steps=plan.steps) as view,
     ):
-        watch = Watch(job, view)
+        watch = JobWatcher(job, view)
         view.note(f"seed {plan.seed}: rank {plan.rank} will be killed in or after step {plan.step}")
         job.wait_until(
             lambda: watch.poll() and watch.due(plan), timeout_s=LIMIT_S, what="the step of the kill"
         )
         moment_s = time.monotonic() + plan.fraction * job.reader.reports.step_time_s(plan.rank)
         job.wait_until(lambda: time.monotonic() >= moment_s, timeout_s=10, what="the moment of the kill")
-        harm = job.strike(plan.rank)
-        view.struck(harm)
+        sent = job.strike(plan.rank)
+        view.signal_sent(sent)
 
         def resumed() -> bool:
             watch.poll()
-            return kill_to_next_new_step_s(job.reader.reports, harm.rank, harm.at_s) is not None
+            return kill_to_next_new_step_s(job.reader.reports, sent.rank, sent.at_s) is not None
 
         job.wait_until(resumed, timeout_s=60, what="training to resume")
-        took_s = kill_to_next_new_step_s(job.reader.reports, harm.rank, harm.at_s)
-        view.note(f"rank {harm.rank} reports a new step, {took_s:.3f} s after the kill", "bold green")
-        view.calm_again()
+        took_s = kill_to_next_new_step_s(job.reader.reports, sent.rank, sent.at_s)
+        view.note(f"rank {sent.rank} reports a new step, {took_s:.3f} s after the kill", "bold green")
+        view.end_incident()
         finish(job, watch)
-        return job.reader.reports, harm, only_incident(job)
+        return job.reader.reports, sent, only_incident(job)
 
 
-def run_undisturbed(console: Console, script: Path, plan: Plan, run_dir: Path) -> Reports:
+def run_baseline(console: Console, script: Path, plan: Plan, run_dir: Path) -> Reports:
     """Run the same job without faults."""
     with (
         launch(script, plan, run_dir, spares=0) as job,
         DemoView(console, "baseline run, without faults", ranks=RANKS, steps=plan.steps) as view,
     ):
-        finish(job, Watch(job, view))
+        finish(job, JobWatcher(job, view))
         return job.reader.reports
 
 
-def finish(job: LaunchedJob, watch: Watch) -> None:
+def finish(job: LaunchedJob, watch: JobWatcher) -> None:
     code = job.wait_for_exit(timeout_s=LIMIT_S, each_poll=watch.poll)
     if code != 0:
         raise JobFailed(f"the job exited with code {code}:\n{job.last_output()}")
 
 
-class Watch:
+class JobWatcher:
     """Forwards a job's output and step reports to the view."""
 
     def __init__(self, job: LaunchedJob, view: DemoView) -> None:
         self._job = job
         self._view = view
         self._spares: dict[int, str] = {}
-        self._asked_s = 0.0
-        self._moved_s = time.monotonic()
+        self._status_s = 0.0
+        self._progress_s = time.monotonic()
 
     def poll(self) -> bool:
         """Update the view. Always returns True, for use in conditions. Raises JobFailed if the job stalls."""
-        said, reported = self._job.console_lines(), self._job.reader.poll()
-        if said or reported:
-            self._moved_s = time.monotonic()
-        elif time.monotonic() - self._moved_s > STANDSTILL_S:
+        output, reported = self._job.console_lines(), self._job.reader.poll()
+        if output or reported:
+            self._progress_s = time.monotonic()
+        elif time.monotonic() - self._progress_s > STALL_TIMEOUT_S:
             last = self._job.last_output()
             raise JobFailed(
-                f"no step or output from the job for {STANDSTILL_S:.0f} s; its last lines:\n{last}"
+                f"no step or output from the job for {STALL_TIMEOUT_S:.0f} s; its last lines:\n{last}"
             )
-        for text in said:
-            if text.startswith(SAID) and not PROGRESS.match(text):
-                self._view.note(text.removeprefix(SAID))
+        for text in output:
+            if text.startswith(LAUNCHER_PREFIX) and not PROGRESS.match(text):
+                self._view.note(text.removeprefix(LAUNCHER_PREFIX))
         self._view.reported(reported)
-        if time.monotonic() - self._asked_s > ASK_EVERY_S:
-            self._asked_s = time.monotonic()
+        if time.monotonic() - self._status_s > STATUS_INTERVAL_S:
+            self._status_s = time.monotonic()
             self._spares = self._job.spares()
             self._view.spares(self._spares)
         return True
@@ -254,14 +254,14 @@ def only_incident(job: LaunchedJob) -> dict[str, Any]:
 # ---- comparison -------------------------------------------------------------------------------------
 
 
-def judge(undisturbed: Reports, struck: Reports, harm: Harm, incident: dict[str, Any]) -> Outcome:
+def evaluate(baseline: Reports, faulted: Reports, sent: Harm, incident: dict[str, Any]) -> Outcome:
     """Compare the runs. Lost and recomputed steps are the larger of the ledger's and the reports' counts."""
-    twice = recomputation(line for lines in struck.lines.values() for line in lines)
+    twice = recomputation(line for lines in faulted.lines.values() for line in lines)
     phases = incident["phases_s"]
     return Outcome(
-        comparison=compare(undisturbed, struck),
+        comparison=compare(baseline, faulted),
         committed_steps_lost=max(twice.committed_steps_lost, int(incident["steps_lost"])),
         recomputed_steps=max(twice.recomputed_steps, int(incident["steps_recomputed"])),
-        kill_to_next_new_step_s=kill_to_next_new_step_s(struck, harm.rank, harm.at_s),
+        kill_to_next_new_step_s=kill_to_next_new_step_s(faulted, sent.rank, sent.at_s),
         phases_s={name: float(phases[name]) for name in PHASES if phases.get(name) is not None},
     )

@@ -50,7 +50,7 @@ class DemoView:
         self._spares: dict[int, str] = {}
         self._notes: deque[Text] = deque(maxlen=SHOWN_NOTES)
         self._started_s = time.monotonic()
-        self._struck_at_s: float | None = None
+        self._signal_at_s: float | None = None
         self._plain_next = PLAIN_EVERY_STEPS
         self._live = Live(
             console=console, get_renderable=self._render, refresh_per_second=12, transient=False
@@ -98,23 +98,23 @@ class DemoView:
     def note(self, text: str, style: str = "") -> None:
         """Show a timestamped message."""
         stamp = f"{time.monotonic() - self._started_s:7.2f} s"
-        if self._struck_at_s is not None:
-            stamp = f"{1000 * (time.time() - self._struck_at_s):+7.0f} ms"
+        if self._signal_at_s is not None:
+            stamp = f"{1000 * (time.time() - self._signal_at_s):+7.0f} ms"
         note = Text.assemble((f"{stamp}  ", "dim"), (text, style), overflow="ellipsis", no_wrap=True)
         self._notes.append(note)
         if not self._console.is_terminal:
             self._console.print(Text.assemble((f"{stamp}  ", "dim"), (text, style)), soft_wrap=True)
 
-    def struck(self, harm: Harm) -> None:
+    def signal_sent(self, sent: Harm) -> None:
         """Show that a worker was sent a signal. Later timestamps are relative to it."""
-        self._struck_at_s = harm.at_s
-        row = self._rows[harm.rank]
-        row.state, row.style = harm.signal.name, "bold red"
-        self.note(f"{harm.signal.name} sent to rank {harm.rank}: worker {harm.worker}, pid {harm.pid}", "red")
+        self._signal_at_s = sent.at_s
+        row = self._rows[sent.rank]
+        row.state, row.style = sent.signal.name, "bold red"
+        self.note(f"{sent.signal.name} sent to rank {sent.rank}: worker {sent.worker}, pid {sent.pid}", "red")
 
-    def calm_again(self) -> None:
+    def end_incident(self) -> None:
         """Make timestamps relative to the start again, once the incident is over."""
-        self._struck_at_s = None
+        self._signal_at_s = None
 
     # ---- drawing --------------------------------------------------------------------------------
 

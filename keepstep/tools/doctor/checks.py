@@ -14,7 +14,7 @@ from keepstep.config.settings import SETTINGS_BY_KEY
 from keepstep.errors import UsageError
 from keepstep.tools.doctor import host
 from keepstep.tools.doctor.cluster import Controller
-from keepstep.tools.doctor.pytorch import TorchLook
+from keepstep.tools.doctor.pytorch import TorchProbe
 
 LIMIT_S = 18.0
 
@@ -24,7 +24,7 @@ def run_checks(
 ) -> Generator[host.Check, None, None]:
     """Yield each result as soon as it is known. Close the generator to stop the PyTorch probe early."""
     deadline_s = time.monotonic() + LIMIT_S
-    with closing(TorchLook()) as pytorch:  # imports PyTorch in a subprocess while the other checks run
+    with closing(TorchProbe()) as pytorch:  # imports PyTorch in a subprocess while the other checks run
         yield from host.versions()
         yield host.process_watching()
         yield host.stacks()
@@ -46,7 +46,7 @@ def find_controller(given: dict[str, str | None], run: str | None) -> Controller
     if given["join"]:
         from keepstep.config import options
 
-        node, endpoint = options.choose_agent(given, environ=os.environ, directory=Path.cwd())
+        node, endpoint = options.resolve_agent_options(given, environ=os.environ, directory=Path.cwd())
         assert node.trust.token is not None
         return Controller(endpoint, node.trust.token, node.trust.tls)
     if run is None:

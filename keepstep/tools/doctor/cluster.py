@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from keepstep.client.connect import NotThere, check_way, connection_to, meet
+from keepstep.client.connect import NotReachable, check_agent_reachable, connection_to, probe_controller
 from keepstep.config.addresses import Endpoint
 from keepstep.core.replicas.formatting import size
 from keepstep.errors import UsageError
@@ -17,14 +17,14 @@ from keepstep.tools.doctor.host import Check, Outcome
 from keepstep.wire.tls import TlsFiles
 
 CLOCK_TRIES = 8
-FAR_CLOCK_S = 0.1
+MAX_CLOCK_OFFSET_S = 0.1
 SLOW_LINK_BYTES_PER_S, BAD_LINK_BYTES_PER_S = 100e6, 10e6
-SLOWER_THAN_MOST = 0.5
+MIN_SHARE_OF_MEDIAN = 0.5
 HIGH_LATENCY_S = 0.005
 TIMEOUT_S = 15.0
 
 
-class _Refused(Exception):  # noqa: N818  # a read-only token is not an error
+class _Forbidden(Exception):  # noqa: N818  # a read-only token is not an error
     """The token does not permit this request."""
 
 
@@ -38,22 +38,22 @@ class Controller:
         """Yield all cluster checks. An unreachable controller gives a single failed check."""
         name = f"controller {self._endpoint}"
         try:
-            meeting = meet(self._endpoint, self._token, self._tls)
-            check_way(meeting, self._endpoint)
-        except (NotThere, UsageError) as error:
+            info = probe_controller(self._endpoint, self._token, self._tls)
+            check_agent_reachable(info, self._endpoint)
+        except (NotReachable, UsageError) as error:
             yield Check(name, "failed", str(error), "check that it is running and that no firewall blocks it")
             return
-        yield Check(name, "ok", f"runs job {meeting.job}; this machine connects from {meeting.local_address}")
+        yield Check(name, "ok", f"runs job {info.job}; this machine connects from {info.local_address}")
         try:
             yield self._clock()
-            yield from judge_network(self._ask("POST", "/api/network"))
-        except _Refused as error:
-            cure = "to measure the network, use the job's full token: the `token` file next to token.read"
-            yield Check("network", "warning", f"not measured: {error}", cure)
+            yield from network_checks(self._request("POST", "/api/network"))
+        except _Forbidden as error:
+            fix = "to measure the network, use the job's full token: the `token` file next to token.read"
+            yield Check("network", "warning", f"not measured: {error}", fix)
         except (OSError, http.client.HTTPException, ValueError, KeyError) as error:
             yield Check(name, "failed", f"stopped responding: {error}", "see its log")
 
-    def _ask(self, method: str, path: str) -> Any:
+    def _request(self, method: str, path: str) -> Any:
         connection = connection_to(self._endpoint, self._tls, TIMEOUT_S)
         try:
             connection.request(method, path, headers={"Authorization": f"Bearer {self._token}"})
@@ -62,7 +62,7 @@ class Controller:
         finally:
             connection.close()
         if answer.status == http.client.FORBIDDEN:
-            raise _Refused(value["error"])
+            raise _Forbidden(value["error"])
         if answer.status != 200:
             raise ValueError(value.get("error", f"HTTP status {answer.status}"))
         return value
@@ -88,34 +88,34 @@ class Controller:
         )
 
 
-def judge_network(found: dict[str, Any]) -> Iterator[Check]:
+def network_checks(found: dict[str, Any]) -> Iterator[Check]:
     """Yield one check for all clocks, one for all links, and one for each outlier."""
     yield from _clocks(found["clocks"])
     yield from _links(found["links"], len(found["nodes"]))
 
 
 def _clocks(clocks: Sequence[dict[str, Any]]) -> Iterator[Check]:
-    told = [one for one in clocks if one["ahead_s"] is not None]
+    measured = [one for one in clocks if one["ahead_s"] is not None]
     for one in clocks:
         name = f"clock of {one['node']}"
         if one["ahead_s"] is None:
             yield Check(name, "warning", f"unknown: {one['detail']}", "check that its agent is running")
-        elif abs(one["ahead_s"]) - one["error_s"] > FAR_CLOCK_S:
+        elif abs(one["ahead_s"]) - one["error_s"] > MAX_CLOCK_OFFSET_S:
             found = f"{_ahead(one['ahead_s'], one['error_s'])} the controller's"
             yield _clock_check(name, found, one["ahead_s"], one["error_s"])
-    if told:
-        worst = max(told, key=lambda one: abs(one["ahead_s"]))
+    if measured:
+        worst = max(measured, key=lambda one: abs(one["ahead_s"]))
         found = (
-            f"{len(told)} nodes, at most {1000 * abs(worst['ahead_s']):.1f} ms (± {1000 * worst['error_s']:.1f}) "
+            f"{len(measured)} nodes, at most {1000 * abs(worst['ahead_s']):.1f} ms (± {1000 * worst['error_s']:.1f}) "
             "from the controller's"
         )
         yield Check("clocks of nodes", "ok", found)
 
 
 def _clock_check(name: str, found: str, ahead_s: float, error_s: float) -> Check:
-    far = abs(ahead_s) - error_s > FAR_CLOCK_S
-    cure = "synchronize the clocks (chrony): logs and timelines of several nodes are merged by time"
-    return Check(name, "warning" if far else "ok", found, cure)
+    far = abs(ahead_s) - error_s > MAX_CLOCK_OFFSET_S
+    fix = "synchronize the clocks (chrony): logs and timelines of several nodes are merged by time"
+    return Check(name, "warning" if far else "ok", found, fix)
 
 
 def _ahead(ahead_s: float, error_s: float) -> str:
@@ -145,16 +145,18 @@ def _links(links: Sequence[dict[str, Any]], nodes: int) -> Iterator[Check]:
 def _link(link: dict[str, Any], middle: float) -> Check:
     name, rate = f"{link['from']} to {link['to']}", link["bytes_per_s"]
     if not rate:
-        cure = "nodes must reach each other on any TCP port: open the firewall between the nodes"
-        return Check(name, "failed", str(link["detail"]), cure)
+        fix = "nodes must reach each other on any TCP port: open the firewall between the nodes"
+        return Check(name, "failed", str(link["detail"]), fix)
     found = f"{size(int(rate))}/s, round trip {1000 * link['latency_s']:.2f} ms"
     outcome: Outcome = "ok"
-    cure = "check the cable, the switch port, and that --advertise selects the intended network"
+    fix = "check the cable, the switch port, and that --advertise selects the intended network"
     if rate < BAD_LINK_BYTES_PER_S:
         outcome = "failed"
     elif (
-        rate < SLOW_LINK_BYTES_PER_S or rate < SLOWER_THAN_MOST * middle or link["latency_s"] > HIGH_LATENCY_S
+        rate < SLOW_LINK_BYTES_PER_S
+        or rate < MIN_SHARE_OF_MEDIAN * middle
+        or link["latency_s"] > HIGH_LATENCY_S
     ):
         outcome = "warning"
         found += f"; the median is {size(int(middle))}/s"
-    return Check(name, outcome, found, cure)
+    return Check(name, outcome, found, fix)

@@ -33,24 +33,24 @@ Outcome = Literal["ok", "warning", "failed"]
 SHARED_MEMORY = Path("/dev/shm")
 SOCKETS = Path("/tmp")
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
-LEAST_KERNEL = (5, 4)  # waitid(P_PIDFD)
-LEAST_PYTHON = (3, 11)
+MIN_KERNEL = (5, 4)  # waitid(P_PIDFD)
+MIN_PYTHON = (3, 11)
 RECORD_SLOTS = 5  # state records per worker in shared memory
-LEAST_PAGE_BYTES = 256 << 10
+MIN_SEGMENT_BYTES = 256 << 10
 SLOW_FSYNC_S, BAD_FSYNC_S = 0.05, 1.0
-LITTLE_DISK_BYTES, NO_DISK_BYTES = 2 << 30, 64 << 20
-GROUPS_OF_A_RANK = 3
+LOW_DISK_BYTES, MIN_DISK_BYTES = 2 << 30, 64 << 20
+GROUPS_PER_RANK = 3
 CAP_SYS_PTRACE = 19
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """The result of one check. `cure` is the suggested fix, shown unless the outcome is "ok"."""
+    """The result of one check. `fix` is the suggested fix, shown unless the outcome is "ok"."""
 
     name: str
     outcome: Outcome
     found: str
-    cure: str = ""
+    fix: str = ""
     figures: Mapping[str, float] = field(default_factory=dict, hash=False)  # measurements, for --json
 
 
@@ -59,23 +59,23 @@ def versions() -> Iterator[Check]:
     have = sys.version_info[:2]
     yield Check(
         "python",
-        "ok" if have >= LEAST_PYTHON else "failed",
+        "ok" if have >= MIN_PYTHON else "failed",
         f"Python {platform.python_version()}, Keepstep {__version__}",
-        f"Keepstep needs Python {'.'.join(map(str, LEAST_PYTHON))} or newer",
+        f"Keepstep needs Python {'.'.join(map(str, MIN_PYTHON))} or newer",
     )
     release = platform.release()
     numbers = tuple(int(part) for part in release.split("-")[0].split(".")[:2] if part.isdecimal())
     yield Check(
         "kernel",
-        "ok" if platform.system() == "Linux" and numbers >= LEAST_KERNEL else "failed",
+        "ok" if platform.system() == "Linux" and numbers >= MIN_KERNEL else "failed",
         f"{platform.system()} {release}",
-        f"Keepstep needs Linux {'.'.join(map(str, LEAST_KERNEL))} or newer (pidfd)",
+        f"Keepstep needs Linux {'.'.join(map(str, MIN_KERNEL))} or newer (pidfd)",
     )
 
 
 def process_watching() -> Check:
     """Check that a child's exit can be detected through a pidfd, independently of its sockets."""
-    cure = "use a kernel and seccomp profile that allow pidfd_open and waitid(P_PIDFD), which workers require"
+    fix = "use a kernel and seccomp profile that allow pidfd_open and waitid(P_PIDFD), which workers require"
     try:
         with subprocess.Popen([sys.executable, "-S", "-c", ""]) as child:
             descriptor = os.pidfd_open(child.pid)
@@ -87,29 +87,29 @@ def process_watching() -> Check:
             finally:
                 os.close(descriptor)
     except (OSError, AttributeError) as error:
-        return Check("pidfd", "failed", f"cannot monitor a process: {error}", cure)
+        return Check("pidfd", "failed", f"cannot monitor a process: {error}", fix)
     if not seen:
-        return Check("pidfd", "failed", "a process exit was not detected within 10 s", cure)
+        return Check("pidfd", "failed", "a process exit was not detected within 10 s", fix)
     return Check("pidfd", "ok", "process exits are detected immediately")
 
 
 def stacks() -> Check:
     """Check that py-spy, which gives the best stacks of hung workers, is installed and may attach."""
     if not Path(sys.executable).with_name("py-spy").exists() and shutil.which("py-spy") is None:
-        cure = "pip install py-spy: without it, a stuck native call shows only Python frames (faulthandler)"
-        return Check("py-spy", "warning", "not installed", cure)
+        fix = "pip install py-spy: without it, a stuck native call shows only Python frames (faulthandler)"
+        return Check("py-spy", "warning", "not installed", fix)
     try:
         scope = int(YAMA.read_text())
     except (OSError, ValueError):
         scope = 0
     if scope == 0 or (scope < 3 and _may_trace()):
         return Check("py-spy", "ok", f"installed, and can attach to workers (ptrace_scope {scope})")
-    cure = f"sysctl kernel.yama.ptrace_scope=0, or give the agent CAP_SYS_PTRACE (it is {scope} now)"
+    fix = f"sysctl kernel.yama.ptrace_scope=0, or give the agent CAP_SYS_PTRACE (it is {scope} now)"
     return Check(
         "py-spy",
         "warning",
         f"installed, but kernel.yama.ptrace_scope {scope} prevents it from attaching",
-        cure,
+        fix,
     )
 
 
@@ -130,32 +130,32 @@ def shared_memory(slots: int, record_bytes: int, folder: Path = SHARED_MEMORY) -
                 page[:8] = b"keepstep"
         about = os.statvfs(folder)
     except OSError as error:
-        cure = f"{folder} must be writable by this user: mount a tmpfs there"
-        return Check(name, "failed", f"{folder} cannot be written: {error.strerror}", cure)
+        fix = f"{folder} must be writable by this user: mount a tmpfs there"
+        return Check(name, "failed", f"{folder} cannot be written: {error.strerror}", fix)
     free, whole = about.f_bavail * about.f_frsize, about.f_blocks * about.f_frsize
-    most, least = slots * RECORD_SLOTS * record_bytes, slots * LEAST_PAGE_BYTES
+    most, least = slots * RECORD_SLOTS * record_bytes, slots * MIN_SEGMENT_BYTES
     found = (
         f"{folder}: {size(free)} free of {size(whole)}, {slots} workers need {size(least)} to {size(most)}"
     )
-    cure = (
+    fix = (
         "use docker run --shm-size=2g, or in Kubernetes an emptyDir with medium Memory; data loader "
         "workers need it too"
     )
     if free < least:
-        return Check(name, "failed", found, cure)
-    return Check(name, "ok" if free >= most else "warning", found, cure)
+        return Check(name, "failed", found, fix)
+    return Check(name, "ok" if free >= most else "warning", found, fix)
 
 
 def file_limit(ranks: int, slots: int) -> Check:
     """Check the open file limit. Every rank connects to every other rank in each of its groups."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    need = max(256 + GROUPS_OF_A_RANK * ranks, 128 + 16 * slots)
+    need = max(256 + GROUPS_PER_RANK * ranks, 128 + 16 * slots)
     found = f"{soft} open files allowed ({hard} at most), {ranks} ranks may need {need}"
-    cure = f"ulimit -n {max(65_536, 2 * need)}, or LimitNOFILE= in the service's unit"
+    fix = f"ulimit -n {max(65_536, 2 * need)}, or LimitNOFILE= in the service's unit"
     unlimited = soft == resource.RLIM_INFINITY
     if unlimited or soft >= 2 * need:
         return Check("open files", "ok", found)
-    return Check("open files", "failed" if soft < need else "warning", found, cure)
+    return Check("open files", "failed" if soft < need else "warning", found, fix)
 
 
 def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:
@@ -169,21 +169,21 @@ def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:
                 try:
                     sock.bind((host, port))
                 except OSError as error:
-                    if family == socket.AF_INET6 and port_is_strange(error):
+                    if family == socket.AF_INET6 and is_address_unavailable(error):
                         continue  # no IPv6 here
                     outcome: Outcome = "failed" if asked else "warning"
-                    cure = (
+                    fix = (
                         "choose another port (--rdzv-endpoint, --bind), or stop the process that uses it "
                         "(ss -ltnp)"
                     )
-                    yield Check(f"port {port}", outcome, f"unavailable: {error.strerror}", cure)
+                    yield Check(f"port {port}", outcome, f"unavailable: {error.strerror}", fix)
                     break
         else:
             yield Check(f"port {port}", "ok", "free")
     yield _loopback()
 
 
-def port_is_strange(error: OSError) -> bool:
+def is_address_unavailable(error: OSError) -> bool:
     """Return whether binding failed because the address is unavailable, rather than in use."""
     return error.strerror is not None and "address" in error.strerror.lower() and "use" not in error.strerror
 
@@ -212,8 +212,8 @@ def sockets(folder: Path = SOCKETS) -> Check:
         with socket.socket(socket.AF_UNIX) as sock:
             sock.bind(str(place / "agent.sock"))
     except OSError as error:
-        cure = f"{folder} must be writable by this user, on a file system that supports sockets"
-        return Check("unix socket", "failed", f"{folder}: {error.strerror or error}", cure)
+        fix = f"{folder} must be writable by this user, on a file system that supports sockets"
+        return Check("unix socket", "failed", f"{folder}: {error.strerror or error}", fix)
     finally:
         if place is not None:
             shutil.rmtree(place, ignore_errors=True)
@@ -229,14 +229,14 @@ def run_directory(folder: Path) -> Iterator[Check]:
         with tempfile.NamedTemporaryFile(prefix=".keepstep-doctor-", dir=existing) as file:
             took_s = [_fsync_s(file.fileno()) for _ in range(5)]
     except OSError as error:
-        cure = "choose another --log-dir, or chown it to the user that runs the job"
-        yield Check("run directory", "failed", f"{existing} cannot be written: {error.strerror}", cure)
+        fix = "choose another --log-dir, or chown it to the user that runs the job"
+        yield Check("run directory", "failed", f"{existing} cannot be written: {error.strerror}", fix)
         return
     about = os.statvfs(existing)
     free = about.f_bavail * about.f_frsize
     outcome: Outcome = "ok"
-    if free < LITTLE_DISK_BYTES:
-        outcome = "failed" if free < NO_DISK_BYTES else "warning"
+    if free < LOW_DISK_BYTES:
+        outcome = "failed" if free < MIN_DISK_BYTES else "warning"
     yield Check(
         "disk", outcome, f"{existing}: {size(free)} free", "free up space for logs, reports and diagnostics"
     )
@@ -244,12 +244,12 @@ def run_directory(folder: Path) -> Iterator[Check]:
     outcome = "ok"
     if middle_s > SLOW_FSYNC_S:
         outcome = "failed" if middle_s > BAD_FSYNC_S else "warning"
-    cure = "each decision waits for the ledger's fsync: put --log-dir on a local disk"
+    fix = "each decision waits for the ledger's fsync: put --log-dir on a local disk"
     yield Check(
         "ledger's disk",
         outcome,
         f"fsync takes {1000 * middle_s:.1f} ms (slowest {1000 * max(took_s):.1f})",
-        cure,
+        fix,
     )
 
 
@@ -269,8 +269,8 @@ def gpus(devices: Path = Path("/dev")) -> Iterator[Check]:
     try:
         import pynvml
     except ImportError:
-        cure = "pip install nvidia-ml-py: without it, GPU health is not monitored"
-        yield Check("gpu", "warning", f"{len(names)} GPUs, their state is unknown", cure)
+        fix = "pip install nvidia-ml-py: without it, GPU health is not monitored"
+        yield Check("gpu", "warning", f"{len(names)} GPUs, their state is unknown", fix)
         return
     try:
         pynvml.nvmlInit()
@@ -318,8 +318,8 @@ class _Nvml:
             )
         uncorrected = self._uncorrected(handle)
         if uncorrected:
-            cure = "reset and monitor it: it has had uncorrected memory errors since the driver was loaded"
-            return Check(name, "warning", f"{found}; {uncorrected} uncorrected ECC errors", cure)
+            fix = "reset and monitor it: it has had uncorrected memory errors since the driver was loaded"
+            return Check(name, "warning", f"{found}; {uncorrected} uncorrected ECC errors", fix)
         if memory.used > memory.total // 10:
             return Check(
                 name, "warning", f"{found}; another process is using it", "find the process with nvidia-smi"

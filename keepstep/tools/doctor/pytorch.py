@@ -18,7 +18,7 @@ from keepstep.tools.doctor.host import Check
 MODULE = "keepstep.trainer.torch_compat"
 
 
-class TorchLook:
+class TorchProbe:
     """Starts the subprocess immediately and collects it last, because importing PyTorch takes seconds."""
 
     def __init__(self) -> None:
@@ -39,11 +39,11 @@ class TorchLook:
             out, err = self._process.communicate(timeout=max(0.1, until_s - began_s))
         except subprocess.TimeoutExpired:
             self.close()
-            cure = (
+            fix = (
                 f"the machine is busy, or its disk is slow; run this check separately: {sys.executable} -m "
                 f"{MODULE}"
             )
-            yield Check("torch", "warning", "PyTorch did not answer in time", cure)
+            yield Check("torch", "warning", "PyTorch did not answer in time", fix)
             return
         try:
             answer: dict[str, Any] = json.loads(out.splitlines()[-1])
@@ -51,7 +51,7 @@ class TorchLook:
             last = (err.strip().splitlines() or [f"exit code {self._process.returncode}"])[-1]
             yield Check("torch", "failed", f"cannot be used: {last[:300]}", "pip install 'torch>=2.11,<2.15'")
             return
-        yield from _judge(answer)
+        yield from _to_checks(answer)
 
     def close(self) -> None:
         """Kill the subprocess if it is still running."""
@@ -60,12 +60,12 @@ class TorchLook:
             self._process.communicate()
 
 
-def _judge(answer: dict[str, Any]) -> Iterator[Check]:
+def _to_checks(answer: dict[str, Any]) -> Iterator[Check]:
     cuda = f", CUDA {answer['cuda']}" if answer["cuda"] else ", without CUDA"
     found = f"PyTorch {answer['torch']}{cuda}"
     known = any(str(answer["torch"]).startswith(f"{release}.") for release in answer["supported_releases"])
-    cure = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
-    yield Check("torch", "ok" if known else "warning", found, cure)
+    fix = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
+    yield Check("torch", "ok" if known else "warning", found, fix)
     if not answer["gloo"]:
         yield Check("gloo", "failed", "this PyTorch has no gloo", "install a PyTorch with gloo")
     missing = answer["missing"]
@@ -75,5 +75,5 @@ def _judge(answer: dict[str, Any]) -> Iterator[Check]:
     for piece in missing:
         what = f"{piece['name']} {piece['detail']} (for {piece['purpose']})"
         effect = answer["optional_features"].get(piece["purpose"], "jobs train unprotected")
-        cure = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
-        yield Check("torch internals", "failed", what, cure)
+        fix = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
+        yield Check("torch internals", "failed", what, fix)

@@ -21,7 +21,7 @@ NAME = "ledger.sqlite"
 _Copy = tuple[Path, list[Entry]]
 
 
-def moment_of(text: str, option: str) -> float:
+def parse_date(text: str, option: str) -> float:
     """Parse a date or time, in UTC by default, into Unix time. Raises UsageError."""
     try:
         when = datetime.fromisoformat(text)
@@ -30,7 +30,7 @@ def moment_of(text: str, option: str) -> float:
     return (when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
 
 
-def share_of(text: str, option: str) -> float:
+def parse_percentage(text: str, option: str) -> float:
     """Parse a percentage, with or without "%", into a share from 0 to 1. Raises UsageError."""
     try:
         value = float(text.strip().removesuffix("%"))
@@ -86,14 +86,14 @@ def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]
         if not entries:
             continue
         known, found = chains.get(entries[0].hash), (path, entries)
-        chains[entries[0].hash] = found if known is None else _whole(known, found)
-    histories, told = [], []
+        chains[entries[0].hash] = found if known is None else _newer_copy(known, found)
+    histories, summaries = [], []
     for path, entries in chains.values():
         history = read_history(
             ((one.sequence, one.time_s, one.kind, one.value()) for one in entries), as_of_s
         )
         histories.append(history)
-        told.append(
+        summaries.append(
             {
                 "path": str(path),
                 "job": history.job,
@@ -104,10 +104,10 @@ def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]
                 "ended": history.ended,
             }
         )
-    return told, histories
+    return summaries, histories
 
 
-def _whole(known: _Copy, found: _Copy) -> _Copy:
+def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
     """Return the more complete of two copies. Raises KeepstepError if they diverge within one term.
 
     Copies may diverge at a failover. The old controller's last entries were never acknowledged, so they had
@@ -130,7 +130,7 @@ def _term(entries: Sequence[Entry]) -> int:
     return max((int(entry.value().get("term", 1)) for entry in notes), default=1)
 
 
-def verified(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
+def verify_and_summarize(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
     """Verify a ledger and return a summary. Raises KeepstepError for the first flaw."""
     path = ledger_at(place)
     LedgerReader(path).close()  # raises a more specific error if the file is not a ledger
@@ -141,12 +141,12 @@ def verified(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
     flaw = first_flaw(entries, head, heads)
     if flaw is not None:
         raise KeepstepError(f"{path}: {flaw}")
-    told = f"{path}: {len(entries)} entries, hash chain verified, head {head[1]}"
+    summary = f"{path}: {len(entries)} entries, hash chain verified, head {head[1]}"
     if public_key is not None:
         from keepstep.ledger.signing import check_signatures
 
-        told += f"\n{check_signatures([Entry(*entry) for entry in entries], public_key)}"
-    return told
+        summary += f"\n{check_signatures([Entry(*entry) for entry in entries], public_key)}"
+    return summary
 
 
 def add_correction(

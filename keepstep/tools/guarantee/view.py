@@ -32,7 +32,7 @@ class Section:
 
 def as_text(report: Mapping[str, Any]) -> str:
     """Return the report as Markdown."""
-    lines = [f"# {_title(report)}", "", f"**{_verdict(report)}**"]
+    lines = [f"# {_title(report)}", "", f"**{_summary(report)}**"]
     for section in _sections(report):
         lines += ["", f"## {section.title}"]
         for sentence in section.text:
@@ -48,17 +48,20 @@ def _row(cells: Sequence[str]) -> str:
 
 def as_page(report: Mapping[str, Any]) -> str:
     """Return the report as an HTML page without scripts, images or links."""
-    say = html.escape
-    parts = [f"<h1>{say(_title(report))}</h1>", f'<p class="verdict">{say(_verdict(report))}</p>']
+    escape = html.escape
+    parts = [f"<h1>{escape(_title(report))}</h1>", f'<p class="verdict">{escape(_summary(report))}</p>']
     for section in _sections(report):
-        parts += [f"<h2>{say(section.title)}</h2>", *(f"<p>{say(sentence)}</p>" for sentence in section.text)]
+        parts += [
+            f"<h2>{escape(section.title)}</h2>",
+            *(f"<p>{escape(sentence)}</p>" for sentence in section.text),
+        ]
         if section.rows:
-            head = "".join(f"<th>{say(cell)}</th>" for cell in section.head)
-            rows = ("".join(f"<td>{say(cell)}</td>" for cell in row) for row in section.rows)
+            head = "".join(f"<th>{escape(cell)}</th>" for cell in section.head)
+            rows = ("".join(f"<td>{escape(cell)}</td>" for cell in row) for row in section.rows)
             body = "".join(f"<tr>{row}</tr>" for row in rows)
             parts.append(f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>")
     return (
-        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{say(_title(report))}</title>'
+        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{escape(_title(report))}</title>'
         f"<style>{_STYLE}</style></head><body>{''.join(parts)}</body></html>"
     )
 
@@ -75,7 +78,7 @@ def _title(report: Mapping[str, Any]) -> str:
     return f"Guarantee report from {report['from'][:10]} to {report['to'][:10]}"
 
 
-def _verdict(report: Mapping[str, Any]) -> str:
+def _summary(report: Mapping[str, Any]) -> str:
     """Summarize the contract years. Failures outside them appear only in the tables."""
     years, terms = report["years"], report["terms"]
     if not years:
@@ -106,7 +109,7 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
     return [
         _rates(report["total"]),
         _years(report),
-        _price(report),
+        _costs(report),
         Section(
             title="Causes and outcomes",
             head=("cause", "failures", "outcome", "failures"),
@@ -182,10 +185,10 @@ def _years(report: Mapping[str, Any]) -> Section:
     return Section(title="Contract years", text=text, head=head, rows=rows)
 
 
-def _price(report: Mapping[str, Any]) -> Section:
+def _costs(report: Mapping[str, Any]) -> Section:
     most = " at most" if report["at_most"] else ""
-    unheard = sum(one["counted"] and _uncounted(one) for one in report["incidents"])
-    rest = f", plus all steps of {counted(unheard, 'job')} whose ledger stops abruptly" if unheard else ""
+    truncated = sum(one["counted"] and _lost_steps_unknown(one) for one in report["incidents"])
+    rest = f", plus all steps of {counted(truncated, 'job')} whose ledger stops abruptly" if truncated else ""
     gpu_time = report["gpu_time"]
     rows = [
         ["steps lost", f"{report['steps_lost']}{most}{rest}"],
@@ -237,7 +240,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
     else:
         counts = "resolved" if one["resolved"] else "not resolved"
     most = "at most " if one["at_most"] else ""
-    lost = "all its steps" if _uncounted(one) else f"{most}{counted(one['steps_lost'], 'step')}"
+    lost = "all its steps" if _lost_steps_unknown(one) else f"{most}{counted(one['steps_lost'], 'step')}"
     cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} retried"
     evidence = [f"entries {_runs(one['entries'])}", *filter(None, [one["blame"]]), *one["files"]]
     evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
@@ -254,7 +257,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _uncounted(one: Mapping[str, Any]) -> bool:
+def _lost_steps_unknown(one: Mapping[str, Any]) -> bool:
     """Return whether steps were lost but the ledger does not say how many."""
     return bool(one["at_most"]) and not one["steps_lost"]
 

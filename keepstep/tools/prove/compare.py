@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from keepstep.client.step_reports import float_bits
-from keepstep.tools.prove.record import Prints, RunRecord
+from keepstep.tools.prove.record import Digests, RunRecord
 
 What = Literal["value", "tensor", "missing", "exit"]
 
@@ -76,7 +76,7 @@ def first_difference(
             if difference is not None:
                 return difference
         for rank in ranks:
-            ours, theirs = (run.prints.get(rank, {}).get(step) for run in (expected, found))
+            ours, theirs = (run.digests.get(rank, {}).get(step) for run in (expected, found))
             difference = _tensors(ours, theirs, rank, step, expected.steps, deaths)
             if difference is not None:
                 return difference
@@ -105,8 +105,8 @@ def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> Diff
 
 
 def _tensors(
-    ours: Prints | None,
-    theirs: Prints | None,
+    ours: Digests | None,
+    theirs: Digests | None,
     rank: int,
     step: int | None,
     steps: int,
@@ -115,7 +115,7 @@ def _tensors(
     if ours is None or theirs is None:
         if ours is theirs or (theirs is None and any(death.excuses(rank, step, steps) for death in deaths)):
             return None
-        held = ["digests" if prints is not None else None for prints in (ours, theirs)]
+        held = ["digests" if digests is not None else None for digests in (ours, theirs)]
         return Difference(
             what="missing", name="the state's digests", rank=rank, step=step, expected=held[0], found=held[1]
         )

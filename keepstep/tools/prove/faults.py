@@ -98,7 +98,7 @@ def strikes(faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[
     }
     found = []
     for number, fault in enumerate(faults):
-        worker = _marked(run_dir / "faults" / f"{number}.done")
+        worker = _marked_worker(run_dir / "faults" / f"{number}.done")
         incident = None if worker is None else incident_of.get(worker)
         found.append(Strike(fault=fault, worker=worker, incident=incident))
     return found
@@ -114,7 +114,7 @@ def deaths(incidents: Sequence[Mapping[str, Any]]) -> list[Death]:
     ]
 
 
-def _marked(mark: Path) -> int | None:
+def _marked_worker(mark: Path) -> int | None:
     """Return the worker named in a marker file ("TIME worker N")."""
     try:
         return int(mark.read_text(encoding="ascii").split()[-1])

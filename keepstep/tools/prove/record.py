@@ -19,7 +19,7 @@ from keepstep.client.step_reports import Line
 
 
 @dataclass(frozen=True, slots=True)
-class Prints:
+class Digests:
     """One rank's combined digest after one step, and the location of its per-tensor digests."""
 
     digest: bytes
@@ -43,24 +43,24 @@ class RunRecord:
         self._ignored = ignored
         self.lines: list[Line] = []
         self.values: dict[int, dict[int, Mapping[str, float]]] = {}
-        self.prints: dict[int, dict[int, Prints]] = {}
-        self.finals: dict[int, Prints] = {}
+        self.digests: dict[int, dict[int, Digests]] = {}
+        self.finals: dict[int, Digests] = {}
 
     @property
     def ranks(self) -> list[int]:
-        return sorted({*self.values, *self.prints, *self.finals})
+        return sorted({*self.values, *self.digests, *self.finals})
 
     @property
     def steps(self) -> int:
         """The number of steps committed on any rank, or the number reported if there are no digests."""
-        by_rank = self.prints or self.values
+        by_rank = self.digests or self.values
         return max((step for steps in by_rank.values() for step in steps), default=-1) + 1
 
     @property
     def noted_steps(self) -> list[int]:
         """Every step that has a report line."""
         return sorted(
-            {step for by_rank in (self.values, self.prints) for steps in by_rank.values() for step in steps}
+            {step for by_rank in (self.values, self.digests) for steps in by_rank.values() for step in steps}
         )
 
     def poll(self) -> None:
@@ -73,11 +73,11 @@ class RunRecord:
         if fields.get("resumed"):
             return  # only a timestamp
         if "tensors" in fields:
-            prints = Prints(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
+            digests = Digests(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
             if fields.get("final"):
-                self.finals[rank] = prints
+                self.finals[rank] = digests
             else:
-                self.prints.setdefault(rank, {})[fields["step"]] = prints
+                self.digests.setdefault(rank, {})[fields["step"]] = digests
             return
         line = Line.from_entry(entry, self._ignored)
         self.lines.append(line)

@@ -24,12 +24,12 @@ from keepstep.tools.prove.view import ProveView
 
 NO_LIMIT_S = 30 * 86_400.0
 # The default time limit with faults: a constant plus a multiple of the baseline's duration.
-HARMED_LIMIT_S, HARMED_LIMIT_FACTOR = 300.0, 10.0
+FAULT_RUN_LIMIT_S, FAULT_RUN_LIMIT_FACTOR = 300.0, 10.0
 RUNS = ("undisturbed-1", "undisturbed-2", "with-faults")
-SAID = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
+SHOWN_PREFIXES = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
 
 
-class NoProof(KeepstepError):  # noqa: N818  # an outcome rather than a bug
+class Inconclusive(KeepstepError):  # noqa: N818  # an outcome rather than a bug
     """A run failed for a reason other than the injected faults. The message says which run and why."""
 
 
@@ -84,7 +84,7 @@ class Proof:
             "identical": self.identical,
             "first_difference": None if difference is None else difference.as_json(),
             "usual_cause": self.cause or None,
-            "faults": [strike.as_json() for strike in self.strikes],
+            "faults": [injection.as_json() for injection in self.strikes],
             "steps": self.steps,
             "incidents": self.incidents,
             "recomputed_steps": self.recomputed_steps,
@@ -105,10 +105,12 @@ class Run:
     last_output: str
 
 
-def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
-    """Execute the runs that are needed. Raises NoProof if one fails for a reason other than the faults."""
-    calm = [_undisturbed(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)]
-    first, second = (run.record for run in calm)
+def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
+    """Execute the runs that are needed. Raises Inconclusive if one fails independently of the faults."""
+    baselines = [
+        _run_baseline(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)
+    ]
+    first, second = (run.record for run in baselines)
     proof = Proof(steps=first.steps, strikes=[Strike(fault=fault) for fault in request.faults])
     difference = _compare(first, second)
     if difference is not None:
@@ -118,30 +120,32 @@ def carry_out(request: Request, folder: Path, view: ProveView) -> Proof:
         return proof
     if any(beyond_the_end(fault, first.steps) for fault in request.faults):
         return proof  # a fault cannot be injected, so the third run would prove nothing
-    limit_s = request.limit_s or HARMED_LIMIT_S + HARMED_LIMIT_FACTOR * max(run.seconds for run in calm)
+    limit_s = request.limit_s or FAULT_RUN_LIMIT_S + FAULT_RUN_LIMIT_FACTOR * max(
+        run.seconds for run in baselines
+    )
     view.begin("with faults", first.steps)
-    harmed = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
-    proof.incidents = harmed.incidents
-    proof.strikes = strikes(request.faults, folder / RUNS[2], harmed.incidents)
-    twice = recomputation(harmed.record.lines)
-    proof.recomputed_steps = max(twice.recomputed_steps, _sum(harmed.incidents, "steps_recomputed"))
-    proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(harmed.incidents, "steps_lost"))
-    if harmed.exit_code != 0 and not any(strike.worker is not None for strike in proof.strikes):
-        raise NoProof(
-            f"the run with faults exited with code {harmed.exit_code} before any fault was injected; "
-            f"its last output:\n{harmed.last_output}"
+    faulted = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
+    proof.incidents = faulted.incidents
+    proof.strikes = strikes(request.faults, folder / RUNS[2], faulted.incidents)
+    twice = recomputation(faulted.record.lines)
+    proof.recomputed_steps = max(twice.recomputed_steps, _sum(faulted.incidents, "steps_recomputed"))
+    proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(faulted.incidents, "steps_lost"))
+    if faulted.exit_code != 0 and not any(injection.worker is not None for injection in proof.strikes):
+        raise Inconclusive(
+            f"the run with faults exited with code {faulted.exit_code} before any fault was injected; "
+            f"its last output:\n{faulted.last_output}"
         )
-    if harmed.exit_code != 0:
-        proof.last_output = harmed.last_output
+    if faulted.exit_code != 0:
+        proof.last_output = faulted.last_output
         proof.first_difference = Difference(
-            what="exit", name="exit code", expected="0", found=str(harmed.exit_code)
+            what="exit", name="exit code", expected="0", found=str(faulted.exit_code)
         )
     else:
-        proof.first_difference = _compare(first, harmed.record, deaths(harmed.incidents))
+        proof.first_difference = _compare(first, faulted.record, deaths(faulted.incidents))
     proof.suspects = read_suspects(folder / RUNS[0], folder / RUNS[2])
     if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
-    elif all(strike.struck for strike in proof.strikes):
+    elif all(injection.struck for injection in proof.strikes):
         proof.identical = True
     return proof
 
@@ -150,20 +154,20 @@ def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()
     try:
         return first_difference(expected, found, lost)
     except ValueError as error:
-        raise NoProof(
+        raise Inconclusive(
             f"{error}: does the script call keepstep.init() and run.protect(), and iterate over run.steps()?"
         ) from None
 
 
-def _undisturbed(request: Request, run_dir: Path, view: ProveView, number: int) -> Run:
+def _run_baseline(request: Request, run_dir: Path, view: ProveView, number: int) -> Run:
     view.begin(f"baseline, {number} of 2", None)
     run = _run(request, run_dir, view, limit_s=request.limit_s or NO_LIMIT_S)
     if run.exit_code != 0:
-        raise NoProof(
+        raise Inconclusive(
             f"without faults, the script exits with code {run.exit_code}; its last output:\n{run.last_output}"
         )
     if run.incidents:
-        raise NoProof(f"a baseline run had an incident: {run.incidents[0].get('reason', '')}")
+        raise Inconclusive(f"a baseline run had an incident: {run.incidents[0].get('reason', '')}")
     return run
 
 
@@ -186,19 +190,19 @@ def _run(
         },
     ) as job:
 
-        def look() -> None:
+        def refresh() -> None:
             record.poll()
             view.reached(record.steps)
             for text in job.console_lines():
-                if text.startswith(SAID):
+                if text.startswith(SHOWN_PREFIXES):
                     view.note(text.removeprefix("keepstep: "))
 
         ending = ""
         try:
-            code = job.wait_for_exit(timeout_s=limit_s, each_poll=look)
+            code = job.wait_for_exit(timeout_s=limit_s, each_poll=refresh)
         except JobFailed as error:
             if not faults:
-                raise NoProof(str(error)) from None
+                raise Inconclusive(str(error)) from None
             view.note(f"the run did not finish within {limit_s:.0f} s: stopping it")
             job.end()
             code = job.exit_code if job.exit_code is not None else -1
@@ -221,7 +225,7 @@ def _sum(incidents: Sequence[dict[str, Any]], name: str) -> int:
 # ---- output -----------------------------------------------------------------------------------------
 
 
-def verdict(request: Request, proof: Proof) -> list[str]:
+def describe_result(request: Request, proof: Proof) -> list[str]:
     """Describe the result for the user. The first line is the conclusion."""
     difference = proof.first_difference
     if not proof.deterministic:
@@ -230,12 +234,12 @@ def verdict(request: Request, proof: Proof) -> list[str]:
             f"first difference: {difference}",
             f"usual cause:      {proof.cause}",
         ]
-    missed = [strike.why_not(proof.steps) for strike in proof.strikes if not strike.struck]
+    missed = [injection.why_not(proof.steps) for injection in proof.strikes if not injection.struck]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
     )
-    told = [f"  {incident.get('reason', '')}" for incident in proof.incidents]
+    reasons = [f"  {incident.get('reason', '')}" for incident in proof.incidents]
     suspects = [
         f"suspect: `{one['name']}` is not registered and carries state across iterations of the loop at "
         f"{one['location']}. {one['fix']}"
@@ -245,18 +249,18 @@ def verdict(request: Request, proof: Proof) -> list[str]:
         return [
             f"Not identical: with faults, the run exits with code {difference.found}.",
             cost,
-            *told,
+            *reasons,
             *suspects,
             "its last output:",
             proof.last_output,
         ]
     if difference is not None:
-        return [f"Not identical: the first difference is {difference}.", cost, *told, *missed, *suspects]
+        return [f"Not identical: the first difference is {difference}.", cost, *reasons, *missed, *suspects]
     if proof.lost_progress:
         return [
             "Not recovered: the job restarted and lost progress. The results match only because it repeated those steps.",
             cost,
-            *told,
+            *reasons,
             *missed,
             "Recovery needs a surviving replica of every shard (see `keepstep replicas`) and a fault in step 2 or later.",
         ]
@@ -266,5 +270,5 @@ def verdict(request: Request, proof: Proof) -> list[str]:
         f"Identical: {proof.steps} steps on {request.ranks} ranks; every reported value and every "
         "tensor after every step match the baseline run bit for bit.",
         cost,
-        *told,
+        *reasons,
     ]

@@ -32,7 +32,7 @@ class ProveView:
         self._title = ""
         self._total: int | None = None
         self._step = 0
-        self._said_s = 0.0
+        self._printed_s = 0.0
 
     def __enter__(self) -> Self:
         self._progress.start()
@@ -46,7 +46,7 @@ class ProveView:
     def begin(self, title: str, total: int | None) -> None:
         """Start displaying a run. `total` is its number of steps, if known."""
         self._title, self._total, self._step = title, total, 0
-        self._said_s = time.monotonic()
+        self._printed_s = time.monotonic()
         self._task = self._progress.add_task(title, total=total, where="starting")
         if not self._console.is_terminal:
             self._print(f"{title}: starting")
@@ -58,8 +58,8 @@ class ProveView:
         self._step = step
         if self._task is not None:
             self._progress.update(self._task, completed=step, where=self._where())
-        if not self._console.is_terminal and time.monotonic() - self._said_s >= PLAIN_EVERY_S:
-            self._said_s = time.monotonic()
+        if not self._console.is_terminal and time.monotonic() - self._printed_s >= PLAIN_EVERY_S:
+            self._printed_s = time.monotonic()
             self._print(f"{self._title}: {self._where()}")
 
     def note(self, text: str) -> None:

@@ -10,13 +10,13 @@ from keepstep.client.job import incidents_of_run, status_of
 from keepstep.client.step_reports import merge, read_reports
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.tools.report.stats import RunFacts, facts_of
+from keepstep.tools.report.stats import RunStats, compute_stats
 
 
-def collect_facts(run: RunDirectory, node_dirs: Sequence[Path]) -> RunFacts:
+def collect_stats(run: RunDirectory, node_dirs: Sequence[Path]) -> RunStats:
     """Summarize a run, including the step reports in other nodes' run directories. Raises UsageError."""
     for folder in node_dirs:
         if not (folder / "reports").is_dir():
             raise UsageError(f"--reports {folder}: not a run directory, because it has no reports/")
     reports = merge([read_reports(folder) for folder in dict.fromkeys([run.path, *node_dirs])])
-    return facts_of(status_of(run), incidents_of_run(run), reports, time.time())
+    return compute_stats(status_of(run), incidents_of_run(run), reports, time.time())

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.views.incident import member_parts, outcome_and_price
+from keepstep.client.views.incident import format_outcome, member_parts
 from keepstep.core.replicas.formatting import size
 from keepstep.errors import UsageError
 
@@ -68,7 +68,7 @@ def trace(incident: Mapping[str, Any]) -> dict[str, Any]:
         "otherData": {
             "incident": incident["number"],
             "reason": incident.get("reason", ""),
-            "outcome": outcome_and_price(incident),
+            "outcome": format_outcome(incident),
             "unix_time_of_0_s": incident["time_s"] - (incident["opened_s"] - origin_s),
         },
         "traceEvents": events,
@@ -114,11 +114,11 @@ class _Rows:
         self.left: dict[int, list[Span]] = {}
         self.rank_of: dict[int, int] = {}
         self._announced_s = _announced_s(incident)
-        self._heirs = set((incident.get("replacements") or {}).values())
+        self._replacements = set((incident.get("replacements") or {}).values())
         begun_s: dict[int, float] = {}
         for member in incident.get("members") or ():
             worker, rank = int(member["worker"]), member.get("rank")
-            row = self._played(member)
+            row = self._member_spans(member)
             if rank is None:
                 self.left[worker] = row
                 continue
@@ -130,7 +130,7 @@ class _Rows:
                 cut = Span(name=before.name, start_s=before.start_s, end_s=end_s, facts=before.facts)
                 self.by_rank.setdefault(rank, []).append(cut)
 
-    def _played(self, member: Mapping[str, Any]) -> list[Span]:
+    def _member_spans(self, member: Mapping[str, Any]) -> list[Span]:
         """Return a member's spans from the announcement to its first new step."""
         facts = {}
         if member.get("bytes"):
@@ -152,7 +152,8 @@ class _Rows:
         if resumed_s > last_s:
             parts.append(Span(name="first new step", start_s=last_s, end_s=resumed_s))
         whole = Span(
-            name=f"worker {member['worker']}" + (" takes over" if member["worker"] in self._heirs else ""),
+            name=f"worker {member['worker']}"
+            + (" takes over" if member["worker"] in self._replacements else ""),
             start_s=min([self._announced_s, *(part.start_s for part in parts)]),
             end_s=max(last_s, resumed_s),
         )
@@ -182,19 +183,19 @@ class _Rows:
                 yield rank, Span(name=name, start_s=float(move["asked_s"]), end_s=ready_s, facts=facts)
         # Rank states are captured just before the first announcement, whose time is known only if it was the
         # only one.
-        stands = (incident.get("gathered") or {}).get("stands") or ()
+        states = (incident.get("gathered") or {}).get("stands") or ()
         if len(incident.get("generations") or ()) != 1 or incident.get("cause") == "migration":
             return
-        for stand in stands:
-            if stand["alive"] and stand["waited_s"] and stand["rank"] not in gone:
+        for state in states:
+            if state["alive"] and state["waited_s"] and state["rank"] not in gone:
                 facts = {
-                    "step": stand["step"],
-                    "phase": str(stand["phase"]).lower(),
-                    "at": stand.get("at", ""),
+                    "step": state["step"],
+                    "phase": str(state["phase"]).lower(),
+                    "at": state.get("at", ""),
                 }
-                start_s = end_s - float(stand["waited_s"])
+                start_s = end_s - float(state["waited_s"])
                 yield (
-                    int(stand["rank"]),
+                    int(state["rank"]),
                     Span(name="waits for others", start_s=start_s, end_s=end_s, facts=facts),
                 )
 
@@ -227,13 +228,13 @@ def _arrows(incident: Mapping[str, Any], rows: _Rows, first: int, origin_s: floa
         target = rows.rank_of.get(int(member["worker"]))
         copies = [] if target is None else [span for span in rows.by_rank[target] if span.name == "transfer"]
         for source in member.get("sources") or ():
-            giver = rows.rank_of.get(int(source))
-            if not copies or giver is None or target is None:
+            source_rank = rows.rank_of.get(int(source))
+            if not copies or source_rank is None or target is None:
                 continue
-            whole, copy = rows.by_rank[giver][0], copies[0]
+            whole, copy = rows.by_rank[source_rank][0], copies[0]
             common = {"cat": "transfer", "name": "state", "id": len(events) // 2 + 1, "pid": PROCESS}
             for kind, rank, at_s in (
-                ({"ph": "s"}, giver, min(copy.start_s, whole.end_s)),
+                ({"ph": "s"}, source_rank, min(copy.start_s, whole.end_s)),
                 ({"ph": "f", "bp": "e"}, target, copy.start_s),
             ):
                 events.append({**kind, "tid": first + rank, "ts": _microseconds(at_s - origin_s), **common})

@@ -14,12 +14,12 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from keepstep.client.views.incident import outcome_and_price, span, story
+from keepstep.client.views.incident import format_incident, format_outcome, span
 from keepstep.core.replicas.formatting import counted
-from keepstep.tools.report.stats import RunFacts, Spread, Stall
+from keepstep.tools.report.stats import RunStats, Spread, Stall
 
-MOST_POINTS = 800
-MOST_STALLS = 30
+MAX_POINTS = 800
+MAX_STALLS = 30
 CLOSE_MARKS = 0.12  # share of the width; closer labels would overlap on a phone
 FLAT_RATIO = 8.0  # use a logarithmic axis if the peak exceeds this multiple of the median
 WIDTH, HEIGHT = 1000.0, 300.0
@@ -52,12 +52,12 @@ class Chart:
     note: str
     line: str
     band: str
-    across: Sequence[Tick]
-    up: Sequence[Tick]
+    x_ticks: Sequence[Tick]
+    y_ticks: Sequence[Tick]
     marks: Sequence[Mark]
 
 
-def page(facts: RunFacts) -> str:
+def page(stats: RunStats) -> str:
     """Return the page's HTML."""
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
@@ -69,26 +69,26 @@ def page(facts: RunFacts) -> str:
         lstrip_blocks=True,
     )
     return environment.get_template("run_page.html").render(
-        title=facts.status.get("job") or Path(str(facts.status.get("run_dir", "run"))).name,
-        state=state_of(facts),
-        headline=headline(facts),
-        parts=_parts(facts),
-        charts=_charts(facts),
+        title=stats.status.get("job") or Path(str(stats.status.get("run_dir", "run"))).name,
+        state=state_of(stats),
+        headline=headline(stats),
+        parts=_parts(stats),
+        charts=_charts(stats),
         box=(WIDTH, HEIGHT),
-        notes=notes(facts),
-        stalls=[_told(stall) for stall in _longest(facts.stalls)],
-        more_stalls=max(0, len(facts.stalls) - MOST_STALLS),
-        incidents=[_incident(incident, facts) for incident in facts.incidents],
-        steps=_table(facts),
+        notes=notes(stats),
+        stalls=[_stall_row(stall) for stall in _longest(stats.stalls)],
+        more_stalls=max(0, len(stats.stalls) - MAX_STALLS),
+        incidents=[_incident(incident, stats) for incident in stats.incidents],
+        steps=_table(stats),
     )
 
 
 # ---- text, also used on the terminal --------------------------------------------------------------
 
 
-def state_of(facts: RunFacts) -> str:
+def state_of(stats: RunStats) -> str:
     """Describe the job's state, size, start time and duration."""
-    status = facts.status
+    status = stats.status
     words = [str(status.get("state", ""))]
     if status.get("world_size"):
         words.append(counted(status["world_size"], "rank"))
@@ -99,47 +99,49 @@ def state_of(facts: RunFacts) -> str:
     return ", ".join(filter(None, words))
 
 
-def headline(facts: RunFacts) -> list[tuple[str, str, str]]:
+def headline(stats: RunStats) -> list[tuple[str, str, str]]:
     """Return the headline figures as (name, value, explanation)."""
-    steps, whose = facts.status.get("step"), "committed by all ranks"
-    if steps is None and facts.step_times_s:  # older ledgers do not record the step
-        steps, whose = max(facts.step_times_s) + 1, "reported"
-    share = "-" if facts.goodput is None else f"{_floor(100 * facts.goodput, 1):.1f}%"
+    steps, whose = stats.status.get("step"), "committed by all ranks"
+    if steps is None and stats.step_times_s:  # older ledgers do not record the step
+        steps, whose = max(stats.step_times_s) + 1, "reported"
+    share = "-" if stats.goodput is None else f"{_floor(100 * stats.goodput, 1):.1f}%"
     of = (
         "from the first step's report to the last"
-        if facts.step_times_s
+        if stats.step_times_s
         else "from start to end, according to the ledger"
     )
     found = [
-        ("goodput", share, f"of {seconds(facts.span_s)} {of}"),
+        ("goodput", share, f"of {seconds(stats.span_s)} {of}"),
         ("steps", "-" if steps is None else f"{steps:,}", whose),
-        ("incidents", str(len(facts.incidents)), f"cost {seconds(facts.lost_to_incidents_s)}"),
+        ("incidents", str(len(stats.incidents)), f"cost {seconds(stats.lost_to_incidents_s)}"),
     ]
-    if facts.step_times_s:
-        others = sum(1 for stall in facts.stalls if not stall.incidents)
+    if stats.step_times_s:
+        others = sum(1 for stall in stats.stalls if not stall.incidents)
         found += [
-            ("step time", seconds(facts.usual_s), "median"),
-            ("other stalls", str(others), f"cost {seconds(facts.lost_otherwise_s)}"),
+            ("step time", seconds(stats.median_step_s), "median"),
+            ("other stalls", str(others), f"cost {seconds(stats.lost_otherwise_s)}"),
         ]
     return found
 
 
-def notes(facts: RunFacts) -> list[str]:
+def notes(stats: RunStats) -> list[str]:
     """Return caveats about the figures."""
     found = []
-    if not facts.step_times_s:
+    if not stats.step_times_s:
         found.append(
             "The script reported no steps: call run.report(loss=...) to get charts. Goodput excludes "
             "the time from the first sign of each failure until training resumed."
         )
-    elif facts.silent_ranks:
-        ranks = ", ".join(map(str, facts.silent_ranks[:8])) + (" ..." if len(facts.silent_ranks) > 8 else "")
+    elif stats.missing_ranks:
+        ranks = ", ".join(map(str, stats.missing_ranks[:8])) + (
+            " ..." if len(stats.missing_ranks) > 8 else ""
+        )
         found.append(
             f"The reports of rank {ranks} are missing: pass the run directories of other nodes with "
             "--reports."
         )
-    if facts.not_numbers:
-        found.append(f"{counted(facts.not_numbers, 'step')} had a non-finite loss, which is not shown.")
+    if stats.non_finite_steps:
+        found.append(f"{counted(stats.non_finite_steps, 'step')} had a non-finite loss, which is not shown.")
     return found
 
 
@@ -158,7 +160,7 @@ def _floor(value: float, digits: int) -> float:
     return math.floor(value * 10**digits) / 10**digits
 
 
-def _told(stall: Stall) -> Mapping[str, Any]:
+def _stall_row(stall: Stall) -> Mapping[str, Any]:
     return {
         "step": f"{stall.step:,}",
         "at": time.strftime("%H:%M:%S", time.localtime(stall.at_s)),
@@ -169,24 +171,24 @@ def _told(stall: Stall) -> Mapping[str, Any]:
 
 
 def _longest(stalls: Sequence[Stall]) -> list[Stall]:
-    kept = sorted(stalls, key=lambda stall: -stall.lost_s)[:MOST_STALLS]
+    kept = sorted(stalls, key=lambda stall: -stall.lost_s)[:MAX_STALLS]
     return sorted(kept, key=lambda stall: stall.step)
 
 
-def _parts(facts: RunFacts) -> list[tuple[str, str, float, str]]:
+def _parts(stats: RunStats) -> list[tuple[str, str, float, str]]:
     """Return the breakdown of the run's time as (kind, name, percent, time)."""
-    if facts.span_s <= 0:
+    if stats.span_s <= 0:
         return []
-    lost = facts.lost_to_incidents_s + facts.lost_otherwise_s
+    lost = stats.lost_to_incidents_s + stats.lost_otherwise_s
     times = [
-        ("training", "training", max(0.0, facts.span_s - lost)),
-        ("incidents", "lost to incidents", facts.lost_to_incidents_s),
-        ("stalls", "other stalls", facts.lost_otherwise_s),
+        ("training", "training", max(0.0, stats.span_s - lost)),
+        ("incidents", "lost to incidents", stats.lost_to_incidents_s),
+        ("stalls", "other stalls", stats.lost_otherwise_s),
     ]
-    return [(kind, name, 100 * part / facts.span_s, seconds(part)) for kind, name, part in times if part > 0]
+    return [(kind, name, 100 * part / stats.span_s, seconds(part)) for kind, name, part in times if part > 0]
 
 
-def _incident(incident: Mapping[str, Any], facts: RunFacts) -> dict[str, Any]:
+def _incident(incident: Mapping[str, Any], stats: RunStats) -> dict[str, Any]:
     from keepstep.ledger.incidents import PHASES
 
     phases = [(name, float(incident.get("phases_s", {}).get(name, 0.0))) for name in PHASES]
@@ -199,28 +201,28 @@ def _incident(incident: Mapping[str, Any], facts: RunFacts) -> dict[str, Any]:
         "number": incident["number"],
         "reason": incident.get("reason", ""),
         "when": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(incident["time_s"])),
-        "step": facts.step_of(incident["number"]),
-        "outcome": outcome_and_price(incident),
+        "step": stats.step_of(incident["number"]),
+        "outcome": format_outcome(incident),
         "blame": (incident.get("blame") or {}).get("text", ""),
         "phases": bars,
-        "details": story(incident),
+        "details": format_incident(incident),
     }
 
 
 # ---- curves ---------------------------------------------------------------------------------------
 
 
-def _charts(facts: RunFacts) -> list[Chart]:
-    times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
-    several = any(spread.low != spread.high for spread in facts.losses.values())
+def _charts(stats: RunStats) -> list[Chart]:
+    times = {step: Spread(low=s, mean=s, high=s) for step, s in stats.step_times_s.items()}
+    several = any(spread.low != spread.high for spread in stats.losses.values())
     return [
-        _chart("Loss", "mean and range over the ranks" if several else "", facts.losses, facts),
-        _chart("Step time", "seconds", times, facts),
+        _chart("Loss", "mean and range over the ranks" if several else "", stats.losses, stats),
+        _chart("Step time", "seconds", times, stats),
     ] if len(times) > 1 else []  # fmt: skip
 
 
-def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts) -> Chart:
-    points, width = gathered(values)
+def _chart(title: str, note: str, values: Mapping[int, Spread], stats: RunStats) -> Chart:
+    points, width = downsample(values)
     if width > 1:
         note += f"{', ' if note else ''}{width} steps per point"
     lows, highs = [p.low for _, p in points], [p.high for _, p in points]
@@ -232,7 +234,7 @@ def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts)
     bottom, top = ticks[0], ticks[-1]
     if steep and top / bottom > 1000:  # over a wide range, label only the powers of ten
         ticks = [value for value in ticks if math.isclose(math.log10(value) % 1, 0, abs_tol=1e-9)]
-    steps = [*facts.step_times_s, *facts.losses]
+    steps = [*stats.step_times_s, *stats.losses]
     first, last = min(steps), max(steps)
 
     def x(step: float) -> float:
@@ -251,18 +253,18 @@ def _chart(title: str, note: str, values: Mapping[int, Spread], facts: RunFacts)
     if any(p.low != p.high for _, p in points):
         upper, lower = [(step, p.high) for step, p in points], [(step, p.low) for step, p in points]
         band = "M" + path([*upper, *reversed(lower)]) + "Z"
-    across = [
+    x_ticks = [
         Tick(at=100 * x(step), text=f"{step:,.0f}") for step in _nice(first, last, 5) if first <= step <= last
     ]
-    up = [Tick(at=100 * y(value), text=f"{value:.4g}") for value in ticks]
-    marks = _marks({one["number"]: facts.step_of(one["number"]) for one in facts.incidents}, x, facts)
-    return Chart(title=title, note=note, line=line, band=band, across=across, up=up, marks=marks)
+    y_ticks = [Tick(at=100 * y(value), text=f"{value:.4g}") for value in ticks]
+    marks = _marks({one["number"]: stats.step_of(one["number"]) for one in stats.incidents}, x, stats)
+    return Chart(title=title, note=note, line=line, band=band, x_ticks=x_ticks, y_ticks=y_ticks, marks=marks)
 
 
-def gathered(values: Mapping[int, Spread]) -> tuple[list[tuple[float, Spread]], int]:
-    """Downsample to at most MOST_POINTS points (mean, minimum, maximum). Also return the steps per point."""
+def downsample(values: Mapping[int, Spread]) -> tuple[list[tuple[float, Spread]], int]:
+    """Downsample to at most MAX_POINTS points (mean, minimum, maximum). Also return the steps per point."""
     steps = sorted(values)
-    width = max(1, math.ceil(len(steps) / MOST_POINTS))
+    width = max(1, math.ceil(len(steps) / MAX_POINTS))
     points = []
     for start in range(0, len(steps), width):
         part = steps[start : start + width]
@@ -295,7 +297,7 @@ def _logarithmic(low: float, high: float) -> list[float]:
     return values[first : max(last, first + 1) + 1]
 
 
-def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mark]:
+def _marks(steps: Mapping[int, int | None], x: Any, stats: RunStats) -> list[Mark]:
     """Return a marker for each incident that delayed a step. Nearby incidents share one."""
     groups: list[list[tuple[float, int]]] = []
     for hit in sorted((x(step), number) for number, step in steps.items() if step is not None):
@@ -303,7 +305,7 @@ def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mar
             groups[-1].append(hit)
         else:
             groups.append([hit])
-    told = {one["number"]: one.get("reason", "") for one in facts.incidents}
+    reasons = {one["number"]: one.get("reason", "") for one in stats.incidents}
     marks = []
     for group in groups:
         numbers = sorted(number for _, number in group)
@@ -313,18 +315,18 @@ def _marks(steps: Mapping[int, int | None], x: Any, facts: RunFacts) -> list[Mar
                 at=50 * (group[0][0] + group[-1][0]),
                 text=f"{numbers[0]}–{numbers[-1]}" if many else str(numbers[0]),
                 first=numbers[0],
-                tooltip="; ".join(f"incident {number}: {told[number]}" for number in numbers[:5]),
+                tooltip="; ".join(f"incident {number}: {reasons[number]}" for number in numbers[:5]),
                 hits=sorted({round(100 * at, 1) for at, _ in group}),
             )
         )
     return marks
 
 
-def _table(facts: RunFacts) -> list[tuple[str, str, str]]:
+def _table(stats: RunStats) -> list[tuple[str, str, str]]:
     """Return the chart data as table rows."""
-    times = {step: Spread(low=s, mean=s, high=s) for step, s in facts.step_times_s.items()}
-    losses = dict(gathered({step: facts.losses[step] for step in facts.losses if step in times})[0])
+    times = {step: Spread(low=s, mean=s, high=s) for step, s in stats.step_times_s.items()}
+    losses = dict(downsample({step: stats.losses[step] for step in stats.losses if step in times})[0])
     return [
         (f"{step:,.0f}", f"{losses[step].mean:.6g}" if step in losses else "", seconds(spread.mean))
-        for step, spread in gathered(times)[0]
+        for step, spread in downsample(times)[0]
     ]

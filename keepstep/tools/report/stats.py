@@ -12,8 +12,8 @@ from typing import Any
 from keepstep.client.step_reports import Reports
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
-STALL_FACTOR, STALL_LEAST_S = 3.0, 0.1
-SETTLED_STEPS = 4  # the first steps build buckets, caches and compiled code
+STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
+WARMUP_STEPS = 4  # the first steps build buckets, caches and compiled code
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,17 +38,17 @@ class Stall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunFacts:
+class RunStats:
     """The statistics of a run. `span_s` runs from the first step report to the last, or else the whole run."""
 
     status: Mapping[str, Any]
     incidents: Sequence[Mapping[str, Any]]
     losses: Mapping[int, Spread] = field(default_factory=dict)
-    not_numbers: int = 0  # steps in which some rank reported a non-finite loss
+    non_finite_steps: int = 0  # steps in which some rank reported a non-finite loss
     step_times_s: Mapping[int, float] = field(default_factory=dict)
-    usual_s: float = 0.0
+    median_step_s: float = 0.0
     stalls: Sequence[Stall] = ()
-    silent_ranks: Sequence[int] = ()
+    missing_ranks: Sequence[int] = ()
     span_s: float = 0.0
     startup_s: float | None = None
     lost_to_incidents_s: float = 0.0
@@ -67,9 +67,9 @@ class RunFacts:
         return max(held, key=lambda stall: stall.lasted_s).step if held else None
 
 
-def facts_of(
+def compute_stats(
     status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: Reports, now_s: float
-) -> RunFacts:
+) -> RunStats:
     """Compute the statistics of a run.
 
     `status` and `incidents` are the JSON output of those commands. `now_s` is the Unix time, used for a
@@ -80,28 +80,28 @@ def facts_of(
     if not lines:
         span_s = 0.0 if started_s is None else (status.get("ended_s") or now_s) - started_s
         stalled_s = _covered_s(_when(one, now_s) for one in incidents if _stops_training(one))
-        return RunFacts(
+        return RunStats(
             status=status, incidents=incidents, span_s=span_s, lost_to_incidents_s=min(stalled_s, span_s)
         )
     begun_s = min(line.time_s for line in lines)
-    losses, not_numbers = _losses(reports)
-    passed = _passed(reports)
+    losses, non_finite_steps = _losses(reports)
+    passed = _step_ends(reports)
     spans = _spans(passed, begun_s)
     times = {step: end_s - start_s for step, (start_s, end_s) in spans.items()}
     first = min(passed)
-    usual_s = median([seconds for step, seconds in times.items() if step != first] or [0.0])
-    stalls = _stalls(spans, usual_s, _held_up(spans, incidents, now_s))
-    if times[first] <= usual_s:  # this is only the skew between the ranks, not a step time
+    median_step_s = median([seconds for step, seconds in times.items() if step != first] or [0.0])
+    stalls = _stalls(spans, median_step_s, _delayed_steps(spans, incidents, now_s))
+    if times[first] <= median_step_s:  # this is only the skew between the ranks, not a step time
         del times[first]
-    return RunFacts(
+    return RunStats(
         status=status,
         incidents=incidents,
         losses=losses,
-        not_numbers=not_numbers,
+        non_finite_steps=non_finite_steps,
         step_times_s=times,
-        usual_s=usual_s,
+        median_step_s=median_step_s,
         stalls=stalls,
-        silent_ranks=sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks())),
+        missing_ranks=sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks())),
         span_s=max(passed.values()) - begun_s,
         startup_s=None if started_s is None else begun_s - started_s,
         lost_to_incidents_s=sum(stall.lost_s for stall in stalls if stall.incidents),
@@ -126,7 +126,7 @@ def _losses(reports: Reports) -> tuple[dict[int, Spread], int]:
     return spreads, len(wrong)
 
 
-def _passed(reports: Reports) -> dict[int, float]:
+def _step_ends(reports: Reports) -> dict[int, float]:
     """Return when the last rank reported each step. For a recomputed step, use the final report."""
     passed: dict[int, float] = {}
     for rank in reports.ranks():
@@ -156,7 +156,7 @@ def _stops_training(incident: Mapping[str, Any]) -> bool:
     return incident.get("resolution") not in ("moved", "observed", "after_training")
 
 
-def _held_up(
+def _delayed_steps(
     spans: Mapping[int, tuple[float, float]], incidents: Sequence[Mapping[str, Any]], now_s: float
 ) -> dict[int, list[int]]:
     """Return incident numbers by delayed step: the recovery plan's target, or else the longest overlapped."""
@@ -174,11 +174,11 @@ def _held_up(
 
 
 def _stalls(
-    spans: Mapping[int, tuple[float, float]], usual_s: float, touched: Mapping[int, Sequence[int]]
+    spans: Mapping[int, tuple[float, float]], median_step_s: float, touched: Mapping[int, Sequence[int]]
 ) -> list[Stall]:
     """Return the steps that incidents delayed, and other unusually slow steps."""
     found = []
-    limit_s = max(STALL_FACTOR * usual_s, usual_s + STALL_LEAST_S)
+    limit_s = max(STALL_FACTOR * median_step_s, median_step_s + STALL_MIN_S)
     for place, (step, (start_s, end_s)) in enumerate(spans.items()):
         lasted_s = end_s - start_s
         if step in touched or lasted_s > limit_s:
@@ -187,9 +187,9 @@ def _stalls(
                     step=step,
                     at_s=start_s,
                     lasted_s=lasted_s,
-                    lost_s=max(0.0, lasted_s - usual_s),
+                    lost_s=max(0.0, lasted_s - median_step_s),
                     incidents=tuple(touched.get(step, ())),
-                    early=place < SETTLED_STEPS,
+                    early=place < WARMUP_STEPS,
                 )
             )
     return found

@@ -32,21 +32,21 @@ KEYS = ["checkpoint", "young", "daly", "memory", "drop", "migration"]
 COST = ["cost", "--gpus", "2048", "--failures", "500"]
 
 
-def answer(capsys: pytest.CaptureFixture[str], *arguments: str) -> Any:
+def run_json(capsys: pytest.CaptureFixture[str], *arguments: str) -> Any:
     assert run(arguments) == 0, capsys.readouterr().err
     return json.loads(capsys.readouterr().out)
 
 
-def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     assert run(arguments) == 2
-    told = capsys.readouterr().err
-    assert told.count("\n") == 1
-    return told
+    output = capsys.readouterr().err
+    assert output.count("\n") == 1
+    return output
 
 
 def test_output_includes_tables_and_arguments_against_migration(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([*COST, "--checkpoint-interval", "3h", "--restart", "15min", "--job-length", "30d"]) == 0
-    told = " ".join(capsys.readouterr().out.split())
+    output = " ".join(capsys.readouterr().out.split())
     for part in (
         "$6.53M",
         "2,048 GPUs in nodes of 8, at $3 an hour",
@@ -61,7 +61,7 @@ def test_output_includes_tables_and_arguments_against_migration(capsys: pytest.C
         "Spares are idle: 4 cost $841k a year as whole nodes, or $105k as single ranks",
         "30-50%",
     ):
-        assert part in told
+        assert part in output
 
 
 def test_html_page_is_self_contained_and_matches_json(
@@ -99,7 +99,7 @@ def test_html_page_is_self_contained_and_matches_json(
 
 
 def test_every_option_reaches_the_calculation(capsys: pytest.CaptureFixture[str]) -> None:
-    told: dict[str, tuple[str, str, float]] = {
+    cases: dict[str, tuple[str, str, float]] = {
         "--gpu-hour": ("2.5", "gpu_hour", 2.5),
         "--node-gpus": ("4", "node_gpus", 4),
         "--checkpoint-interval": ("2h", "interval_h", 2),
@@ -120,28 +120,28 @@ def test_every_option_reaches_the_calculation(capsys: pytest.CaptureFixture[str]
         "--job-length": ("100h", "job_h", 100),
         "--mfu": ("35%", "mfu", 0.35),
     }
-    options = [part for name, (value, *_) in told.items() for part in (name, value)]
-    found = answer(capsys, *COST, *options, "--job-failures-per-day", "2", "--json", "-")
-    assert {field: found["inputs"][field] for _, field, _ in told.values()} == {
-        field: pytest.approx(value) for _, field, value in told.values()
+    options = [part for name, (value, *_) in cases.items() for part in (name, value)]
+    found = run_json(capsys, *COST, *options, "--job-failures-per-day", "2", "--json", "-")
+    assert {field: found["inputs"][field] for _, field, _ in cases.values()} == {
+        field: pytest.approx(value) for _, field, value in cases.values()
     }
     assert found["inputs"]["mttf_h"] == pytest.approx(24 / (512 * 6.5e-3 + 2))
-    rough = answer(
+    rough = run_json(
         capsys, *COST, "--together", "50%", "--offenders", "50%", "--lead-spread", "1", "--json", "-"
     )
-    plain = answer(capsys, *COST, "--json", "-")
+    plain = run_json(capsys, *COST, "--json", "-")
     assert rough["strategies"][-1]["goodput_simulated"] < plain["strategies"][-1]["goodput_simulated"]
-    other = answer(capsys, *COST, "--seed", "2", "--json", "-")
+    other = run_json(capsys, *COST, "--seed", "2", "--json", "-")
     assert other["strategies"][0]["goodput_simulated"] != plain["strategies"][0]["goodput_simulated"]
 
 
 def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) -> None:
-    def told(*options: str) -> str:
+    def output(*options: str) -> str:
         assert run([*COST, *options]) == 0
         return " ".join(capsys.readouterr().out.split())
 
     alone, uneven = "affect only the simulated column", "penalize only live migration here"
-    plain, again, together = told(), told("--offenders", "10%"), told("--together", "10%")
+    plain, again, together = output(), output("--offenders", "10%"), output("--together", "10%")
     assert alone not in plain and uneven not in plain
     assert alone in again and uneven not in again
     assert alone in together and uneven in together
@@ -195,24 +195,24 @@ def test_ascii_terminal_replaces_formula_symbols() -> None:
 
 
 def test_equivalent_failure_rate_options_agree(capsys: pytest.CaptureFixture[str]) -> None:
-    told = [
+    once = [
         ("--failures-per-1000-node-days", "6.5"),
         ("--failures-per-gpu-hour", str(6.5e-3 / 24 / 8)),
         ("--mttf", f"{24 * 3600 / (256 * 6.5e-3)}s"),
     ]
-    found = [answer(capsys, *COST, *way, "--json", "-")["inputs"]["mttf_h"] for way in told]
+    found = [run_json(capsys, *COST, *way, "--json", "-")["inputs"]["mttf_h"] for way in once]
     assert found == [pytest.approx(14.423, rel=1e-4)] * 3
     twice = [
         ("--failures-per-1000-node-days", "13"),
         ("--failures-per-gpu-hour", str(13e-3 / 24 / 8)),
         ("--mttf", f"{24 * 3600 / (256 * 13e-3)}s"),
     ]
-    found = [answer(capsys, *COST, *way, "--json", "-")["inputs"]["mttf_h"] for way in twice]
+    found = [run_json(capsys, *COST, *way, "--json", "-")["inputs"]["mttf_h"] for way in twice]
     assert found == [pytest.approx(7.2115, rel=1e-4)] * 3
 
 
 def test_failure_rate_from_trace_and_ledger(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    of_sample = answer(capsys, "cost", "--gpus", "16384", "--trace", "llama3", "--json", "-")
+    of_sample = run_json(capsys, "cost", "--gpus", "16384", "--trace", "llama3", "--json", "-")
     assert of_sample["inputs"]["mttf_h"] == pytest.approx(54 * 24 / 419, rel=0.01)
     hours = iter((0, 10, 20, 30, 40, 100))
     with Ledger(tmp_path / "ledger.sqlite", clock_ns=lambda: next(hours) * 3600 * 10**9) as ledger:
@@ -222,7 +222,9 @@ def test_failure_rate_from_trace_and_ledger(tmp_path: Path, capsys: pytest.Captu
         ledger.append("incident", {"number": 3, "cause": "migration"})
         ledger.append("incident_phase", {"number": 3, "cause": "death"})
         ledger.append("end", {"exit_code": 0})
-    found = answer(capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path / "ledger.sqlite"), "--json", "-")
+    found = run_json(
+        capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path / "ledger.sqlite"), "--json", "-"
+    )
     assert found["inputs"]["mttf_h"] == pytest.approx(25)
 
 
@@ -238,9 +240,9 @@ def test_failure_rate_counts_migrations_after_health_warnings(
             ledger.append("incident_closed", moved | {"evidence": {"moves": [{"by": by}]}})
         ledger.append("end", {"exit_code": 0})
     # A run directory is accepted in place of the ledger.
-    found = answer(capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path), "--json", "-")
+    found = run_json(capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path), "--json", "-")
     assert found["inputs"]["mttf_h"] == pytest.approx(100 * 8 / 2 / 16)
-    report = answer(capsys, "guarantee", "report", str(tmp_path), "--json")
+    report = run_json(capsys, "guarantee", "report", str(tmp_path), "--json")
     assert report["total"]["failures"] == 2
 
 
@@ -258,7 +260,7 @@ def test_failure_rate_counts_migrations_after_health_warnings(
 def test_bad_input_gives_one_line_error(
     arguments: tuple[str, ...], part: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert part in refusal(capsys, *COST, *arguments)
+    assert part in run_rejected(capsys, *COST, *arguments)
 
 
 # ---- traces ---------------------------------------------------------------------------------------
@@ -307,7 +309,7 @@ def test_invalid_trace_is_rejected_with_line_number(
     text: str, part: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "trace").write_text(text)
-    assert part in refusal(capsys, "simulate", str(tmp_path / "trace"), "--gpus", "8")
+    assert part in run_rejected(capsys, "simulate", str(tmp_path / "trace"), "--gpus", "8")
 
 
 def test_sample_failures_are_resolved_while_spares_last(
@@ -316,7 +318,7 @@ def test_sample_failures_are_resolved_while_spares_last(
     trace = tmp_path / "a_week.csv"
     trace.write_text("".join(sample().splitlines(keepends=True)[:61]))
     rich, poor = (
-        answer(capsys, "simulate", str(trace), "--gpus", "32", "--spares", count, "--json")
+        run_json(capsys, "simulate", str(trace), "--gpus", "32", "--spares", count, "--json")
         for count in ("40", "2")
     )
     assert len(rich["failures"]) == len(poor["failures"]) == 60
@@ -330,12 +332,12 @@ def test_unresolvable_failures_are_not_counted_as_resolved(
 ) -> None:
     trace = tmp_path / "trace.csv"
     trace.write_text("time_h,kind,rank\n1,process,0\n2,bug,3\n9,process,5\n")
-    found = answer(capsys, "simulate", str(trace), "--gpus", "16", "--json")
+    found = run_json(capsys, "simulate", str(trace), "--gpus", "16", "--json")
     assert [failure["how"] for failure in found["failures"]] == ["rebuilt", "unresolved", "rebuilt"]
     assert found["rate_of_all"] == pytest.approx(2 / 3) and found["rate_of_supported"] == 1
     counted = found["guarantee"]
     assert (counted["failures"], counted["resolved"], counted["supported_failures"]) == (3, 2, 2)
-    single = answer(capsys, "simulate", str(trace), "--gpus", "16", "--replicas", "1", "--json")
+    single = run_json(capsys, "simulate", str(trace), "--gpus", "16", "--replicas", "1", "--json")
     assert [failure["how"] for failure in single["failures"]] == ["rollback", "unresolved", "rollback"]
     assert run(["simulate", str(trace), "--gpus", "16"]) == 0
     assert "2 of 3 failures" in " ".join(capsys.readouterr().out.split())
@@ -349,7 +351,7 @@ def test_simulated_guarantee_rate_counts_ledger_incidents(
     trace.write_text(
         "time_h,kind,rank\n1,process,0\n1.0001,process,5\n9,bug,3\n9.01,process,5\n12,process,7\n"
     )
-    found = answer(capsys, "simulate", str(trace), "--gpus", "16", "--json")
+    found = run_json(capsys, "simulate", str(trace), "--gpus", "16", "--json")
     assert [failure["how"] for failure in found["failures"]] == [
         *("rebuilt", "rebuilt", "unresolved", "down", "rebuilt")
     ]
@@ -366,4 +368,4 @@ def test_simulate_uses_the_guarantee_classification(
     trace = tmp_path / "trace.csv"
     trace.write_text("time_h,kind,rank\n1,process,0\n")
     monkeypatch.setattr(classify, "KEPT", ())
-    assert answer(capsys, "simulate", str(trace), "--gpus", "16", "--json")["rate_of_all"] == 0
+    assert run_json(capsys, "simulate", str(trace), "--gpus", "16", "--json")["rate_of_all"] == 0

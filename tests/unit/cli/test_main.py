@@ -21,7 +21,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "folder").mkdir()
 
 
-def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     """Run a command that must fail with exit code 2, and return its only line of output."""
     assert run(arguments) == 2
     captured = capsys.readouterr()
@@ -30,7 +30,7 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ("run", "no script given: keepstep run [OPTIONS] SCRIPT [ARGS]..."),
         ("run missing.py", "there is no script missing.py"),
@@ -99,9 +99,9 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     ],
 )
 def test_bad_input_gives_one_line_and_exit_code_2(
-    capsys: pytest.CaptureFixture[str], arguments: str, said: str
+    capsys: pytest.CaptureFixture[str], arguments: str, message: str
 ) -> None:
-    assert said in refused(capsys, *arguments.split())
+    assert message in run_rejected(capsys, *arguments.split())
 
 
 def test_unreadable_script_is_rejected(
@@ -110,11 +110,11 @@ def test_unreadable_script_is_rejected(
     monkeypatch.setattr(
         "os.access", lambda path, mode, **_: "unreadable" not in str(path)
     )  # tests may run as root
-    assert "cannot read unreadable.py: permission denied" in refused(capsys, "run", "unreadable.py")
+    assert "cannot read unreadable.py: permission denied" in run_rejected(capsys, "run", "unreadable.py")
 
 
 def test_rejected_run_creates_no_directory(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    refused(capsys, "run", "missing.py")
+    run_rejected(capsys, "run", "missing.py")
     assert not (tmp_path / "keepstep-runs").exists()
 
 
@@ -163,8 +163,8 @@ def test_missing_cli_dependency_suggests_reinstalling(
     with pytest.raises(SystemExit) as ended:
         main()
     assert ended.value.code == 2
-    said = capsys.readouterr().err
-    assert "typer is missing" in said and "reinstall" in said and said.count("\n") == 1
+    message = capsys.readouterr().err
+    assert "typer is missing" in message and "reinstall" in message and message.count("\n") == 1
 
 
 def test_launcher_does_not_import_torch() -> None:

@@ -11,7 +11,7 @@ from keepstep.cli.main import run
 from keepstep.config.policy_file import check_policy, read_policy, write_policy
 from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy
 from keepstep.errors import UsageError
-from keepstep.tools.policy_lint import idle_rules
+from keepstep.tools.policy_lint import unreachable_rules
 
 
 def test_show_output_passes_check_and_round_trips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -36,8 +36,8 @@ action = "alert"
 codes = [79]
 kind = "xid"
 """
-    policy, faults = check_policy(text)
-    assert policy is not None and not faults and policy.dry_run
+    policy, errors = check_policy(text)
+    assert policy is not None and not errors and policy.dry_run
     assert [rule.name for rule in policy.rules[:2]] == ["mine", "xid-lost"]
     assert policy.rules[1].action is Act.ALERT and len(policy.rules) == len(DEFAULT_RULES) + 1
     alone, _ = check_policy("defaults = false\n" + text)
@@ -72,7 +72,7 @@ def test_check_reports_every_error_with_line_number(
     file = tmp_path / "policy.toml"
     file.write_text(FAULTY)
     assert run(["policy", "check", str(file)]) == 2
-    said = capsys.readouterr().err.splitlines()
+    printed = capsys.readouterr().err.splitlines()
     expected = [
         (1, "dry_run must be true or false"),
         (2, "unknown setting 'spares'"),
@@ -83,8 +83,8 @@ def test_check_reports_every_error_with_line_number(
         (15, "rule 3: codes must be a list"),
         (17, "two rules are named 'b': the first is on line 10"),
     ]
-    assert len(said) == len(expected)
-    for line, (number, text) in zip(said, expected, strict=True):
+    assert len(printed) == len(expected)
+    for line, (number, text) in zip(printed, expected, strict=True):
         assert line.startswith(f"{file}:{number}: ") and text in line
     with pytest.raises(UsageError, match=r"policy.toml:1: .*and 7 more"):
         read_policy(file)
@@ -93,7 +93,7 @@ def test_check_reports_every_error_with_line_number(
 def test_check_reports_unreachable_rules_and_none_is_builtin(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert not list(idle_rules(Policy()))
+    assert not list(unreachable_rules(Policy()))
     rules = {
         "typo": 'source = "nvml"\nkind = "temprature"',
         "nobody": 'source = "nvlm"',
@@ -106,10 +106,10 @@ def test_check_reports_unreachable_rules_and_none_is_builtin(
     text = "".join(f'[[rule]]\nname = "{name}"\naction = "alert"\n{rest}\n' for name, rest in rules.items())
     file.write_text(text)
     assert run(["policy", "check", str(file)]) == 0
-    said = capsys.readouterr().err.splitlines()
+    printed = capsys.readouterr().err.splitlines()
     expected = [(2, "typo", "nvml sends no 'temprature'"), (7, "nobody", "no source 'nvlm'"),
                 (11, "hasty", "9 readings within 10 s"), (24, "second", "the earlier rule 'first' takes every signal")]  # fmt: skip
-    for line, (number, name, why) in zip(said, expected, strict=True):
+    for line, (number, name, why) in zip(printed, expected, strict=True):
         assert line.startswith(f"{file}:{number}: rule '{name}' is unreachable: ") and why in line
 
 
@@ -117,8 +117,8 @@ def test_check_reports_unreachable_rules_and_none_is_builtin(
     ("text", "line"), [("a = 1\nb = [1,\n", 2), ("x = \n", 1), ("rule = 3\n", 1), ("[[rule]\n", 1)]
 )
 def test_invalid_toml_or_rule_list_has_a_line_number(text: str, line: int) -> None:
-    policy, faults = check_policy(text)
-    assert policy is None and faults[0].line == line
+    policy, errors = check_policy(text)
+    assert policy is None and errors[0].line == line
 
 
 def test_written_policy_round_trips(tmp_path: Path) -> None:
@@ -138,13 +138,18 @@ def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.Capt
     file = tmp_path / "events.jsonl"
     file.write_text("\n".join(map(json.dumps, lines)))
     assert run(["policy", "test", str(file)]) == 0
-    said = capsys.readouterr().out.splitlines()
-    assert ["ignore;" in said[0], "migrate rank 1;" in said[1], "rebuild rank 0;" in said[2]] == [True] * 3
-    assert "no migrate rank 1, because rank 1 was moved for it and is no better" in said[3] and len(said) == 4
-    assert "slow_rank 1.2 on slot 1 of a, seen by straggler" in said[1]
+    printed = capsys.readouterr().out.splitlines()
+    assert ["ignore;" in printed[0], "migrate rank 1;" in printed[1], "rebuild rank 0;" in printed[2]] == [
+        True
+    ] * 3
+    assert (
+        "no migrate rank 1, because rank 1 was moved for it and is no better" in printed[3]
+        and len(printed) == 4
+    )
+    assert "slow_rank 1.2 on slot 1 of a, seen by straggler" in printed[1]
     assert run(["policy", "test", str(file), "--json"]) == 0
-    told = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [one["did"] for one in told] == ["ignore", "migrate", "rebuild", "alert"]
+    decisions = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [one["did"] for one in decisions] == ["ignore", "migrate", "rebuild", "alert"]
 
 
 @pytest.mark.parametrize(
@@ -166,8 +171,8 @@ def test_invalid_signal_is_rejected_with_line_number(
     file = tmp_path / "events.jsonl"
     file.write_text(line)
     assert run(["policy", "test", str(file)]) == 2
-    said = capsys.readouterr().err
-    assert f"{file}:1: " in said and why in said
+    printed = capsys.readouterr().err
+    assert f"{file}:1: " in printed and why in printed
 
 
 def test_builtin_rules_are_documented() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.client.views.incident import story
+from keepstep.client.views.incident import format_incident
 from keepstep.core.actions import Persist
 from keepstep.core.events import (
     AgentJoined,
@@ -77,9 +77,9 @@ def test_incident_list_shows_duration_and_lost_steps(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["incidents", "--run", str(run_dir)]) == 0
-    told = capsys.readouterr().out
-    assert "rank 1: worker 1 was ended by SIGKILL" in told
-    assert "rebuilt from live copies: 2.250 s, 0 steps lost, 1 recomputed" in told
+    output = capsys.readouterr().out
+    assert "rank 1: worker 1 was ended by SIGKILL" in output
+    assert "rebuilt from live copies: 2.250 s, 0 steps lost, 1 recomputed" in output
 
 
 def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -100,7 +100,9 @@ def test_model_building_is_not_drawn_as_connecting() -> None:
         {"worker": 2, "rank": 1, "connect_s": 0.5, "vote_s": 0.5, "voted_s": 3.5, "resumed_s": 4.0},
     ]
     incident = {"number": 1, "state": "closed", "resolution": "rebuilt", "members": members}
-    text = story({**incident, "phases_s": {"connect": 3.0, "vote": 0.5, "resume": 0.5}, "total_s": 4.0})
+    text = format_incident(
+        {**incident, "phases_s": {"connect": 3.0, "vote": 0.5, "resume": 0.5}, "total_s": 4.0}
+    )
     drawn = {line.split()[1]: line.split()[3] for line in text.splitlines() if line.startswith("  rank ")}
     assert drawn == {"0": 36 * "c" + 6 * "v" + 6 * "-", "1": 30 * "." + 6 * "c" + 6 * "v" + 6 * "-"}
     assert "to do       none for training" in text
@@ -114,7 +116,7 @@ def test_planned_migration_is_not_shown_as_a_failure() -> None:
     job.tell(StateReceived(worker=3, generation=1, transfer_s=0.5, bytes=17_400, sources=(1,)))
     job.resume_all(7)
     [body] = job.persisted("incident_closed")
-    text = story({**body, "state": "closed", "time_s": 0.0})
+    text = format_incident({**body, "state": "closed", "time_s": 0.0})
     assert "cause       planned migration" in text and "copied      17.4 kB of state at the switch" in text
     assert "plan        all ranks switched after 6 committed steps" in text
     assert "    rank 1: worker 1 -> 3: hot" in text and "10 B pre-copied in 0.100 s" in text
@@ -183,8 +185,8 @@ def test_bundle_reports_where_missing_diagnostics_are(
     with Ledger(run_dir / "ledger.sqlite") as ledger:
         ledger.append("note", {"about": "evidence", "incident": 1, "nodes": nodes})
     assert run(["incidents", "bundle", "1", "--run", str(run_dir), "--out", str(run_dir / "out.tar.gz")]) == 0
-    told = capsys.readouterr().out.splitlines()
-    assert told[1:] == [
+    output = capsys.readouterr().out.splitlines()
+    assert output[1:] == [
         "  missing a: its diagnostics are on that node, in evidence/incident-1/a/ of its run directory",
         "  missing b: its diagnostics are on that node, in evidence/incident-1/b/ of its run directory",
         "  missing c: it saved no diagnostics (too late)",
@@ -194,11 +196,11 @@ def test_bundle_reports_where_missing_diagnostics_are(
 def test_kernel_messages_are_listed_under_their_node(
     run_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    said = [
+    kernel_lines = [
         f"2026-11-30 22:51:{second} NVRM: Xid (PCI:0000:3b:00): {second}, a test" for second in range(40, 46)
     ]
     nodes = [
-        {"node": "a", "folder": "evidence/incident-1/a", "notable": said},
+        {"node": "a", "folder": "evidence/incident-1/a", "notable": kernel_lines},
         {"node": "b", "folder": "evidence/incident-1/b", "notable": []},
     ]
     with Ledger(run_dir / "ledger.sqlite") as ledger:
@@ -206,7 +208,9 @@ def test_kernel_messages_are_listed_under_their_node(
     assert run(["incidents", "show", "1", "--run", str(run_dir)]) == 0
     lines = capsys.readouterr().out.splitlines()
     place = lines.index("    a: evidence/incident-1/a/")
-    assert lines[place + 1 : place + 6] == [f"      kernel: {line}" for line in said[1:]], "the newest five"
+    assert lines[place + 1 : place + 6] == [f"      kernel: {line}" for line in kernel_lines[1:]], (
+        "the newest five"
+    )
     assert lines[place + 6] == "    b: evidence/incident-1/b/"
 
 
@@ -234,8 +238,8 @@ def test_newer_ledger_is_rejected_in_one_line(run_dir: Path, capsys: pytest.Capt
         ["run", "--log-dir", str(run_dir), str(script)],
     ):
         assert run(command) == 2
-        said = capsys.readouterr().err
-        assert "newer Keepstep" in said and said.count("\n") == 1
+        kernel_lines = capsys.readouterr().err
+        assert "newer Keepstep" in kernel_lines and kernel_lines.count("\n") == 1
 
 
 def test_later_entries_are_merged_into_the_incident() -> None:

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.logs.reader import Batch, Line
-from keepstep.cli.commands.logs import shown
+from keepstep.cli.commands.logs import format_line
 from keepstep.cli.main import run
 from keepstep.client import log_follower
 from keepstep.client.job import NoAnswer
 from keepstep.client.log_query import parse_since
-from keepstep.client.logs import Story, Stream
+from keepstep.client.logs import MergedLog, Stream
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
@@ -46,14 +46,17 @@ def test_invalid_since_is_rejected(text: str) -> None:
 
 def test_line_shows_time_and_origin() -> None:
     at = int(NOW_S * 1e9) + 250_000_000
-    assert shown(Line(at, 7, "stdout", "loss 1", 2, 1)) == "14:30:00.250 [rank 2 | worker 7 | gen 1] loss 1"
-    assert shown(Line(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
-    assert shown(Line(at, 7, "", "worker 7 ended", note=True)) == "14:30:00.250 --- worker 7 ended ---"
+    assert (
+        format_line(Line(at, 7, "stdout", "loss 1", 2, 1))
+        == "14:30:00.250 [rank 2 | worker 7 | gen 1] loss 1"
+    )
+    assert format_line(Line(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
+    assert format_line(Line(at, 7, "", "worker 7 ended", note=True)) == "14:30:00.250 --- worker 7 ended ---"
 
 
 def test_several_nodes_are_merged_by_time() -> None:
-    story = Story([source(0, [1, 4, 5]), source(1, [2, 3, 6])])
-    assert [line.text for line in story.lines()] == list("123456")
+    merged = MergedLog([source(0, [1, 4, 5]), source(1, [2, 3, 6])])
+    assert [line.text for line in merged.lines()] == list("123456")
 
 
 def source(worker: int, *batches: list[int] | None) -> Stream:
@@ -70,11 +73,11 @@ def source(worker: int, *batches: list[int] | None) -> Stream:
 
 
 def test_shared_run_directory_yields_each_line_once() -> None:
-    story = Story([source(0, [1, 2], [3, 4], None), source(0, [1, 2, 3], [4], [5, 6])])
-    assert [line.text for line in story.lines()] == list("12")
-    assert story.cursors() == {"0.stdout": 2}, "the other stream is already at line 3"
-    assert [line.text for line in story.lines()] == list("34")
-    assert [line.text for line in story.lines()] == list("56"), (
+    merged = MergedLog([source(0, [1, 2], [3, 4], None), source(0, [1, 2, 3], [4], [5, 6])])
+    assert [line.text for line in merged.lines()] == list("12")
+    assert merged.cursors() == {"0.stdout": 2}, "the other stream is already at line 3"
+    assert [line.text for line in merged.lines()] == list("34")
+    assert [line.text for line in merged.lines()] == list("56"), (
         "the other stream takes over from the failed one"
     )
 
@@ -109,9 +112,9 @@ def test_warns_about_logs_on_other_nodes(run_dir: Path, capsys: pytest.CaptureFi
         for worker in (2, 3):
             ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
     assert run(["logs", str(run_dir)]) == 0
-    told = capsys.readouterr()
-    assert "hello" in told.out
-    assert "missing the logs of n2, n3, " in told.err and told.err.count("\n") == 1
+    output = capsys.readouterr()
+    assert "hello" in output.out
+    assert "missing the logs of n2, n3, " in output.err and output.err.count("\n") == 1
     assert run(["logs", str(run_dir), "--node", "n3"]) == 0
     assert "missing the logs of n3, " in capsys.readouterr().err
 
@@ -126,9 +129,9 @@ def test_saved_last_lines_of_remote_nodes_are_shown_with_warning(
     RunDirectory(run_dir).last_lines_of("n2").write_text(json.dumps(lines))
     for follow in ([], ["-f"]):
         assert run(["logs", *follow, "--run", str(run_dir)]) == 0
-        told = capsys.readouterr()
-        assert told.out.count("[rank 1 | worker 2 | gen 0] at ") == 2 and "hello" in told.out
-        partly, wholly = told.err.splitlines()
+        output = capsys.readouterr()
+        assert output.out.count("[rank 1 | worker 2 | gen 0] at ") == 2 and "hello" in output.out
+        partly, wholly = output.err.splitlines()
         assert (
             "only the last lines of n2 are available here" in partly and "missing the logs of n3, " in wholly
         )
@@ -140,8 +143,8 @@ def test_saved_last_lines_of_remote_nodes_are_shown_with_warning(
         assert run(["logs", *options, "--run", str(run_dir)]) == 0
         assert capsys.readouterr().out.count("worker 2") == count
     assert run(["logs", "--node", "n3", "--run", str(run_dir)]) == 0
-    told = capsys.readouterr()
-    assert "worker 2" not in told.out and "n2" not in told.err
+    output = capsys.readouterr()
+    assert "worker 2" not in output.out and "n2" not in output.err
 
 
 @pytest.fixture
@@ -161,16 +164,16 @@ def test_logs_can_be_read_from_a_node_run_directory(
     monkeypatch.chdir(node_dir.parent.parent)
     for arguments in ([str(node_dir)], ["--run", str(node_dir)], [], ["--rank", "1", "--node", "n1"]):
         assert run(["logs", *arguments]) == 0
-        told = capsys.readouterr()
-        assert told.out.endswith("of node n1\n") and not told.err
-    for arguments, said in (
+        output = capsys.readouterr()
+        assert output.out.endswith("of node n1\n") and not output.err
+    for arguments, message in (
         (["--rank", "2"], "no logs of rank 2"),
         (["--node", "n0"], "no logs of node n0, only those of n1"),
         (["-f"], "keepstep logs -f --join"),
     ):
         assert run(["logs", *arguments]) == 2
-        told = capsys.readouterr()
-        assert said in told.err and told.err.count("\n") == 1 and not told.out
+        output = capsys.readouterr()
+        assert message in output.err and output.err.count("\n") == 1 and not output.out
 
 
 def test_follow_exits_when_job_died_with_its_controller(
@@ -179,16 +182,19 @@ def test_follow_exits_when_job_died_with_its_controller(
     (run_dir / "ledger.sqlite").unlink()
     with Ledger(run_dir / "ledger.sqlite") as ledger:
         ledger.append("job", {"job": "j", "world_size": 2})
-    monkeypatch.setattr(log_follower, "NOTHING_LEFT_LIMIT_S", 0.0)
+    monkeypatch.setattr(log_follower, "DEAD_JOB_TIMEOUT_S", 0.0)
     assert run(["logs", "-f", str(run_dir)]) == 1
-    told = capsys.readouterr()
-    assert "hello" in told.out
-    away, gone = told.err.splitlines()
+    output = capsys.readouterr()
+    assert "hello" in output.out
+    away, gone = output.err.splitlines()
     assert "the controller is unavailable" in away and "no end was recorded" in gone
 
 
 def test_unknown_rank_or_node_is_rejected(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for arguments, said in ((["--rank", "2"], "there is no rank 2"), (["--node", "x"], "there is no node x")):
+    for arguments, message in (
+        (["--rank", "2"], "there is no rank 2"),
+        (["--node", "x"], "there is no node x"),
+    ):
         assert run(["logs", str(run_dir), *arguments]) == 2
-        told = capsys.readouterr().err
-        assert said in told and told.count("\n") == 1
+        output = capsys.readouterr().err
+        assert message in output and output.count("\n") == 1

@@ -13,7 +13,7 @@ import pytest
 
 from keepstep.agent.control.client import CONNECT_TIMEOUT_S, ControllerConnection
 from keepstep.cli.main import run
-from keepstep.client.connect import Meeting, NotThere, check_way
+from keepstep.client.connect import ControllerInfo, NotReachable, check_agent_reachable
 from keepstep.config.addresses import Endpoint, node_name, own_address, parse_endpoint, parse_join
 from keepstep.controller.api.server import bind
 from keepstep.core.events import StopRequested
@@ -74,8 +74,8 @@ def test_name_with_several_addresses_binds_the_local_one(monkeypatch: pytest.Mon
 
 def test_name_without_local_address_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     resolves_to(monkeypatch, "198.51.100.1", "198.51.100.2")
-    said = r"several \(198.51.100.1, 198.51.100.2\): not an address of this machine"
-    with pytest.raises(UsageError, match=said):
+    message = r"several \(198.51.100.1, 198.51.100.2\): not an address of this machine"
+    with pytest.raises(UsageError, match=message):
         bind("several", 0)
     with pytest.raises(UsageError, match="the external address of a NAT router"):
         own_address("several", "--advertise")
@@ -91,9 +91,9 @@ def test_name_resolving_to_loopback_is_rejected_for_multi_node_job(
     (tmp_path / "train.py").touch()
     where = ("--rdzv-endpoint", "several:29400", "--bind", "several:0")
     assert run(["run", "--nnodes", "2", "--node-rank", "0", *where, "train.py"]) == 2
-    said = capsys.readouterr().err
-    assert "several resolves to 127.0.1.1 on this machine" in said and "--bind ADDRESS:PORT" in said
-    assert said.count("\n") == 1
+    message = capsys.readouterr().err
+    assert "several resolves to 127.0.1.1 on this machine" in message and "--bind ADDRESS:PORT" in message
+    assert message.count("\n") == 1
 
 
 def test_bind_supports_both_families_and_reports_errors() -> None:
@@ -107,19 +107,21 @@ def test_bind_supports_both_families_and_reports_errors() -> None:
 
 
 def test_join_requires_a_reachable_embedded_agent() -> None:
-    def beside(address: str | None) -> None:
-        check_way(Meeting(job="j", local_address="", beside=address), Endpoint("outside", 29400))
+    def check(address: str | None) -> None:
+        check_agent_reachable(
+            ControllerInfo(job="j", local_address="", agent_address=address), Endpoint("outside", 29400)
+        )
 
-    beside(None)  # no embedded agent
-    with pytest.raises(NotThere):
-        beside("")
+    check(None)  # no embedded agent
+    with pytest.raises(NotReachable):
+        check("")
     with bind("::1", 0) as sock:
         inside = f"[::1]:{sock.getsockname()[1]}"
-        beside(inside)
+        check(inside)
     with pytest.raises(
         UsageError, match=r"outside:29400 responds, but .+ with --advertise ADDRESS"
     ) as refused:
-        beside(inside)
+        check(inside)
     assert f"{inside} (Connection refused)" in str(refused.value)
 
 
@@ -144,7 +146,7 @@ def test_agent_connects_when_first_address_of_name_is_unresponsive(
 ) -> None:
     resolves_to(monkeypatch, "127.0.0.9", "127.0.0.1")
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         port = int(job.server.url.rpartition(":")[2])
         welcomed = asyncio.Event()
         connection = ControllerConnection(
@@ -157,7 +159,7 @@ def test_agent_connects_when_first_address_of_name_is_unresponsive(
         connection.leave("the test is over")
         await speaking
 
-    play(tmp_path, ScriptedMachine({StopRequested: END}), story)
+    play(tmp_path, ScriptedMachine({StopRequested: END}), scenario)
 
 
 def test_default_node_name_derives_from_address() -> None:

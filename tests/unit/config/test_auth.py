@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.config.auth import choose_trust, find_token, read_token_file
+from keepstep.config.auth import find_token, read_token_file, resolve_credentials
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
 
@@ -32,7 +32,7 @@ def test_token_file_accessible_to_others_is_rejected(tmp_path: Path, mode: int) 
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "is empty"),
         ("short", "at least 16 are required"),
@@ -40,8 +40,8 @@ def test_token_file_accessible_to_others_is_rejected(tmp_path: Path, mode: int) 
         ("x" * 2000, "one line"),
     ],
 )
-def test_invalid_token_is_rejected_without_being_shown(tmp_path: Path, text: str, said: str) -> None:
-    with pytest.raises(UsageError, match=said) as caught:
+def test_invalid_token_is_rejected_without_being_shown(tmp_path: Path, text: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message) as caught:
         read_token_file(token_file(tmp_path, text))
     assert not text or text not in str(caught.value)
 
@@ -69,18 +69,18 @@ def test_token_and_token_file_variables_conflict(tmp_path: Path) -> None:
     environ = {"KEEPSTEP_JOB_TOKEN": TOKEN, "KEEPSTEP_TOKEN_FILE": str(token_file(tmp_path))}
     settings = resolve({}, environ, tmp_path)
     with pytest.raises(UsageError, match="are both set"):
-        choose_trust({}, settings, environ)
+        resolve_credentials({}, settings, environ)
 
 
 def test_credentials_repr_hides_the_token(tmp_path: Path) -> None:
     environ = {"KEEPSTEP_JOB_TOKEN": TOKEN}
-    assert TOKEN not in repr(choose_trust({}, resolve({}, environ, tmp_path), environ))
+    assert TOKEN not in repr(resolve_credentials({}, resolve({}, environ, tmp_path), environ))
 
 
 def test_incomplete_tls_files_are_rejected(tmp_path: Path) -> None:
     given = {"tls_cert": "a.pem", "tls_ca": "b.pem"}
     with pytest.raises(UsageError, match="--tls-key is missing: TLS needs"):
-        choose_trust(given, resolve(given, {}, tmp_path), {})
+        resolve_credentials(given, resolve(given, {}, tmp_path), {})
     given["tls_key"] = "c.pem"
     with pytest.raises(UsageError, match=r"--tls-cert .*a.pem cannot be read"):
-        choose_trust(given, resolve(given, {}, tmp_path), {})
+        resolve_credentials(given, resolve(given, {}, tmp_path), {})

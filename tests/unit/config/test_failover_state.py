@@ -9,16 +9,25 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.control.failover import ENTRIES, ESTATE
-from keepstep.config.failover_state import read_estate
-from keepstep.config.options import RunOptions, choose
+from keepstep.config.failover_state import read_failover_state
+from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
 from keepstep.launcher import failover, successor
 from keepstep.launcher.head import _spec
 from keepstep.ledger.store import Entry, Ledger, restore
 
 # Options that are specific to a machine, or secret. `job_named` is always true after a failover.
-OF_THE_PLACE = {"run_dir", "bind", "endpoint", "trust", "node", "node_rank", "job_named", "estate"}
-OF_THE_PLACE |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
+MACHINE_SPECIFIC = {
+    "run_dir",
+    "bind",
+    "endpoint",
+    "trust",
+    "node",
+    "node_rank",
+    "job_named",
+    "failover_state",
+}
+MACHINE_SPECIFIC |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
 
 def options_of(folder: Path) -> RunOptions:
@@ -56,7 +65,7 @@ def options_of(folder: Path) -> RunOptions:
         "policy": str(folder / "policy.toml"),
         "log_dir": str(folder / "run"),
     }
-    return choose(
+    return resolve_run_options(
         given,
         script="train.py",
         args=("--lr", "1"),
@@ -70,7 +79,7 @@ def options_of(folder: Path) -> RunOptions:
 
 def test_every_job_option_survives_failover(tmp_path: Path) -> None:
     options = options_of(tmp_path)
-    default = choose(
+    default = resolve_run_options(
         {},
         script="x",
         args=(),
@@ -85,7 +94,7 @@ def test_every_job_option_survives_failover(tmp_path: Path) -> None:
     token = place / "token"
     token.touch(mode=0o600)
     token.write_text("a-token-of-these-tests")
-    succession = failover.succession_of(options, _spec(options), (), 29400)
+    succession = failover.failover_config(options, _spec(options), (), 29400)
     assert succession is not None
     left = {
         "kit": succession.kit,
@@ -94,19 +103,19 @@ def test_every_job_option_survives_failover(tmp_path: Path) -> None:
         "seats": ["(controller)", "a", "b"],
     }
     (place / ESTATE).write_text(json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0}))
-    found = successor._options(read_estate(place), place)
+    found = successor._options(read_failover_state(place), place)
     for field in dataclasses.fields(RunOptions):
-        if field.name not in OF_THE_PLACE:
+        if field.name not in MACHINE_SPECIFIC:
             mine, theirs = getattr(options, field.name), getattr(found, field.name)
             assert theirs == mine != getattr(default, field.name), field.name
 
 
 def test_missing_or_invalid_failover_state_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="has no usable failover state"):
-        read_estate(tmp_path)
+        read_failover_state(tmp_path)
     (tmp_path / ESTATE).write_text('{"kit": 3}')
     with pytest.raises(UsageError, match="has no usable failover state"):
-        read_estate(tmp_path)
+        read_failover_state(tmp_path)
 
 
 def test_ledger_restored_from_entries_has_the_same_head(tmp_path: Path) -> None:

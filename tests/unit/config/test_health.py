@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.config.health import choose_sources
+from keepstep.config.health import resolve_sources
 from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
-from keepstep.launcher.health_sources import CLASSES, watch_of
+from keepstep.launcher.health_sources import CLASSES, build_source_runner
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
@@ -20,9 +20,9 @@ def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch:
         text for text in re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL) if "[sources" in text
     ]
     (tmp_path / "keepstep.toml").write_text(example)
-    options = choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    options = resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
-    watch = watch_of(options, "n0", 2, tmp_path, lambda text, level: None)
+    watch = build_source_runner(options, "n0", 2, tmp_path, lambda text, level: None)
     assert watch is not None
     sources = {runner.source.name: vars(runner.source) for runner in watch._runners}
     assert tuple(sources) == SOURCES == tuple(CLASSES)
@@ -35,7 +35,7 @@ def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("[sources.prometheus]\nurl = 'localhost:9400'", "url in .sources.prometheus. must begin with http"),
         ("[sources.prometheus]\nmetrics = {a = 1}", "metrics in .sources.prometheus. must be a table"),
@@ -43,7 +43,7 @@ def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch:
         ("[sources.dcgm]\nurl = 'a'", "unknown source dcgm"),
     ],
 )
-def test_invalid_source_setting_is_rejected(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_source_setting_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "keepstep.toml").write_text(text)
-    with pytest.raises(UsageError, match=said):
-        choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    with pytest.raises(UsageError, match=message):
+        resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)

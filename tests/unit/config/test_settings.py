@@ -59,7 +59,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
 
 
 @pytest.mark.parametrize(
-    ("key", "text", "said"),
+    ("key", "text", "message"),
     [
         ("nproc_per_node", "0", "--nproc-per-node must be 1 or more, not 0"),
         ("nproc_per_node", "many", "--nproc-per-node must be a whole number, not 'many' (or cpu, gpu, auto)"),
@@ -91,10 +91,10 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         ("job", "x" * 65, "--job must be 1 to 64 letters"),
     ],
 )
-def test_invalid_value_error_names_the_flag(tmp_path: Path, key: str, text: str, said: str) -> None:
+def test_invalid_value_error_names_the_flag(tmp_path: Path, key: str, text: str, message: str) -> None:
     with pytest.raises(UsageError) as caught:
         resolved(tmp_path, {key: text})
-    assert str(caught.value).startswith(said) and "\n" not in str(caught.value)
+    assert str(caught.value).startswith(message) and "\n" not in str(caught.value)
 
 
 def test_invalid_value_error_names_the_variable_or_file(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_invalid_value_error_names_the_variable_or_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("[run]\nspears = 1\n", "unknown setting spears"),
         ("run = 3\n", "run must be a table"),
@@ -114,9 +114,9 @@ def test_invalid_value_error_names_the_variable_or_file(tmp_path: Path) -> None:
         ("[run]\nspares = [1]\n", "spares must be a whole number"),
     ],
 )
-def test_invalid_settings_file_gives_one_line_error(tmp_path: Path, content: str, said: str) -> None:
+def test_invalid_settings_file_gives_one_line_error(tmp_path: Path, content: str, message: str) -> None:
     (tmp_path / "keepstep.toml").write_text(content)
-    with pytest.raises(UsageError, match=said) as caught:
+    with pytest.raises(UsageError, match=message) as caught:
         resolved(tmp_path)
     assert "\n" not in str(caught.value)
 
@@ -139,31 +139,31 @@ def test_sizes_rank_keywords_and_streams_are_parsed(tmp_path: Path) -> None:
 
 def test_spare_self_test_defaults_to_hourly(tmp_path: Path) -> None:
     (tmp_path / "t.py").write_text("")
-    chosen = options.choose(
+    resolved_options = options.resolve_run_options(
         {}, script=str(tmp_path / "t.py"), args=(), launch="script", both=False, environ={}, directory=tmp_path
     )  # fmt: skip
-    assert launch._machine_config(chosen).spare_check_s == 3600
+    assert launch._machine_config(resolved_options).spare_check_s == 3600
 
 
 def test_peer_port_and_record_ack_reach_the_options(tmp_path: Path) -> None:
     (tmp_path / "t.py").write_text("")
     given = {"peer_port": "29401", "record_ack": "1.5"}
-    chosen = options.choose(
+    resolved_options = options.resolve_run_options(
         given, script=str(tmp_path / "t.py"), args=(), launch="script", both=False, environ={}, directory=tmp_path
     )  # fmt: skip
-    assert chosen.node is not None and chosen.node.peer_port == 29401
-    assert launch._spec(chosen).record_ack_s == 1.5
+    assert resolved_options.node is not None and resolved_options.node.peer_port == 29401
+    assert launch._spec(resolved_options).record_ack_s == 1.5
     environ = {"KEEPSTEP_JOB_TOKEN": "a-token-of-the-tests", "KEEPSTEP_PEER_PORT": "29402"}
-    node, _ = options.choose_agent({"join": "node0"}, environ=environ, directory=tmp_path)
+    node, _ = options.resolve_agent_options({"join": "node0"}, environ=environ, directory=tmp_path)
     assert node.peer_port == 29402
 
 
 def test_defaults_of_lower_layers_match_the_settings(tmp_path: Path) -> None:
     """`JobSpec` and `JobConfig` cannot import the settings, so they repeat some defaults."""
-    chosen = options.choose(
+    resolved_options = options.resolve_run_options(
         {}, script="t", args=(), launch="module", both=False, environ={}, directory=tmp_path, controller_only=True
     )  # fmt: skip
-    spec, config = launch._spec(chosen), launch._machine_config(chosen)
+    spec, config = launch._spec(resolved_options), launch._machine_config(resolved_options)
     default_spec = JobSpec(job=spec.job, script="t", args=(), world_size=1)
     derived = ("launch", "ranks_per_node", "working_dir", "env", "judged_above")
     assert spec == dataclasses.replace(default_spec, **{name: getattr(spec, name) for name in derived})

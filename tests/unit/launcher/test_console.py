@@ -47,7 +47,7 @@ def test_log_warnings_are_printed_until_close(tmp_path: Path) -> None:
 
 
 def test_blocked_reader_does_not_block_the_writer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "MAX_WAITING_LINES", 100)
+    monkeypatch.setattr(console, "MAX_QUEUED_LINES", 100)
     monkeypatch.setattr(console, "CLOSE_TIMEOUT_S", 0.2)
     read, write = os.pipe()
     with os.fdopen(write, "w") as out:
@@ -72,7 +72,7 @@ def test_closed_pipe_is_tolerated() -> None:
 
 
 def test_dropped_lines_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "MAX_WAITING_LINES", 50)
+    monkeypatch.setattr(console, "MAX_QUEUED_LINES", 50)
     with opened(tmp_path / "out") as out:
         terminal = Terminal(out=out, err=out)
         for number in range(200_000):

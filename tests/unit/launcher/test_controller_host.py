@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.config.auth import Trust
+from keepstep.config.auth import Credentials
 from keepstep.launcher.controller_host import ControllerHost
 from keepstep.ledger.rundir import RunDirectory, write_private
 
@@ -27,12 +27,14 @@ def test_adopted_controller_stops_with_its_node(tmp_path: Path, folder: str, end
             address = json.loads(place.address_file.read_text())
             write_private(place.address_file, json.dumps({**address, "pid": controller.pid}))
 
-            async def story() -> None:
-                host = ControllerHost(Trust(token="a-token-of-the-tests-only", tls=None), lambda *_: None)
+            async def scenario() -> None:
+                host = ControllerHost(
+                    Credentials(token="a-token-of-the-tests-only", tls=None), lambda *_: None
+                )
                 host.adopt(tmp_path, "n")
                 await host.end(over=False)
 
-            asyncio.run(story())
+            asyncio.run(scenario())
             assert (controller.poll() is not None) == ended
         finally:
             controller.kill()

@@ -17,7 +17,7 @@ from keepstep.cli.main import run as run_command
 from keepstep.client.step_reports import Final, Line, Reports
 from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
-from keepstep.tools.demo.charts import IncidentMark, draw_twin_runs
+from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView, trend
 from keepstep.tools.local_job import Harm, JobFailed
 
@@ -26,26 +26,26 @@ def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
     """Return ten one-second steps of two ranks. After step `kill_after`, worker 2 runs rank 1."""
     found = Reports()
     for step in range(10):
-        struck = kill_after is not None and step > kill_after
+        faulted = kill_after is not None and step > kill_after
         for rank in (0, 1):
-            worker = 2 if struck and rank == 1 else rank
+            worker = 2 if faulted and rank == 1 else rank
             line = Line(
                 rank=rank,
                 step=step,
-                generation=int(struck),
+                generation=int(faulted),
                 worker=worker,
-                time_s=float(step) + (0.25 if struck else 0.0),
+                time_s=float(step) + (0.25 if faulted else 0.0),
                 values={"loss": 3.0 - 0.1 * step},
             )
             found.lines.setdefault(rank, []).append(line)
-            if struck and rank not in found.commits:
+            if faulted and rank not in found.commits:
                 found.commits[rank] = [line]
     for rank in (0, 1):
         found.finals[rank] = Final(rank=rank, step=10, digest=digest, tensors={})
     return found
 
 
-HARM = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
+SENT = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
 INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "steps_recomputed": 1}
 
 
@@ -57,7 +57,7 @@ def test_fault_plan_is_reproducible_by_seed() -> None:
 
 
 def test_equal_runs_are_identical_and_report_incident_costs() -> None:
-    outcome = demo.judge(reports(), reports(kill_after=4), HARM, INCIDENT)
+    outcome = demo.evaluate(reports(), reports(kill_after=4), SENT, INCIDENT)
     assert outcome.as_json() == {
         "identical": True,
         "steps": 10,
@@ -69,7 +69,7 @@ def test_equal_runs_are_identical_and_report_incident_costs() -> None:
 
 
 def test_different_final_state_is_not_identical() -> None:
-    assert not demo.judge(reports(), reports(kill_after=4, digest="ab"), HARM, INCIDENT).identical
+    assert not demo.evaluate(reports(), reports(kill_after=4, digest="ab"), SENT, INCIDENT).identical
 
 
 @pytest.mark.parametrize(("digest", "lost", "code"), [("aa", 0, 0), ("ab", 0, 1), ("aa", 1, 1)])
@@ -77,8 +77,10 @@ def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, digest: str, lost: int, code: int
 ) -> None:
     incident = {**INCIDENT, "steps_lost": lost}
-    monkeypatch.setattr(demo, "run_struck", lambda *_: (reports(kill_after=4, digest=digest), HARM, incident))
-    monkeypatch.setattr(demo, "run_undisturbed", lambda *_: reports())
+    monkeypatch.setattr(
+        demo, "run_with_fault", lambda *_: (reports(kill_after=4, digest=digest), SENT, incident)
+    )
+    monkeypatch.setattr(demo, "run_baseline", lambda *_: reports())
     result = tmp_path / "result.json"
     assert run_command(["demo", "--out", str(tmp_path), "--json", str(result), "--seed", "1"]) == code
     written = json.loads(result.read_text())
@@ -112,10 +114,10 @@ def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyP
         spares=dict,
         last_output=lambda: "the last line",
     )
-    watch = demo.Watch(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=10))
+    watch = demo.JobWatcher(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=10))
     now_s = 1000.0
     assert watch.poll()
-    now_s += demo.STANDSTILL_S
+    now_s += demo.STALL_TIMEOUT_S
     assert watch.poll()
     now_s += 1.0
     with pytest.raises(JobFailed, match="the last line"):
@@ -126,13 +128,13 @@ def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyP
 def test_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=terminal, width=120, height=40)
-    struck = reports(kill_after=4)
+    faulted = reports(kill_after=4)
     with DemoView(console, "a demo", ranks=2, steps=10) as view:
         view.spares({2: "hot"})
-        view.reported([line for line in struck.lines[1] if line.generation == 0])
-        view.struck(HARM)
+        view.reported([line for line in faulted.lines[1] if line.generation == 0])
+        view.signal_sent(SENT)
         for rank in (0, 1):
-            view.reported(struck.lines[rank])
+            view.reported(faulted.lines[rank])
         view.note("over", "green")
     text = out.getvalue()
     for part in ("a demo", "SIGKILL sent to rank 1: worker 1, pid 4242", "over", "hot"):
@@ -149,11 +151,11 @@ def test_trend_spans_lowest_to_highest_bar() -> None:
 
 def test_chart_is_a_nonempty_png(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "loss.png"
-    draw_twin_runs(
+    draw_comparison(
         path,
         title="two runs",
-        undisturbed=reports(),
-        struck=reports(kill_after=4),
+        baseline=reports(),
+        faulted=reports(kill_after=4),
         mark=IncidentMark(step=5, rank=1, lasted_s=0.75),
         identical=True,
     )

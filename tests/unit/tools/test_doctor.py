@@ -21,7 +21,7 @@ import torch
 from keepstep.config.addresses import Endpoint
 from keepstep.core.events import StopRequested
 from keepstep.tools.doctor import host, pytorch
-from keepstep.tools.doctor.cluster import Controller, judge_network
+from keepstep.tools.doctor.cluster import Controller, network_checks
 from keepstep.tools.doctor.host import Check
 from keepstep.trainer import torch_compat
 from keepstep.wire.auth import read_token
@@ -67,7 +67,7 @@ def test_insufficient_shared_memory_reports_both_sizes(tmp_path: Path) -> None:
         tight = host.shared_memory(2, 4 << 20, small)
     assert failed.outcome == "failed"
     assert "1.05 MB free of 1.05 MB, 8 workers need 2.1 MB to 168 MB" in failed.found
-    assert "--shm-size" in failed.cure
+    assert "--shm-size" in failed.fix
     assert tight.outcome == "warning"
     assert host.shared_memory(1, 1, UNWRITABLE).outcome == "failed"
 
@@ -106,7 +106,7 @@ def test_low_open_file_limit_fails_for_many_ranks() -> None:
     assert few.outcome == "ok"
     assert many.outcome == "failed"
     assert "1024 open files allowed" in many.found
-    assert "ulimit -n" in many.cure
+    assert "ulimit -n" in many.fix
 
 
 def test_unwritable_socket_directory_fails() -> None:
@@ -150,7 +150,7 @@ def test_broken_and_slow_links_are_reported() -> None:
         link("d", "e", None, detail="cannot send to e (10.0.0.5 port 4242): TimeoutError"),
         link("e", "a", 9e9),
     ]
-    found = by_name(judge_network({"nodes": nodes, "clocks": [], "links": links}))
+    found = by_name(network_checks({"nodes": nodes, "clocks": [], "links": links}))
     assert {name: check.outcome for name, check in found.items()} == {
         "b to c": "warning",
         "c to d": "failed",
@@ -158,12 +158,12 @@ def test_broken_and_slow_links_are_reported() -> None:
         "network": "failed",
     }
     assert "10.0.0.5 port 4242" in found["d to e"].found
-    assert "firewall" in found["d to e"].cure
+    assert "firewall" in found["d to e"].fix
 
 
 def test_clock_offset_warns_only_beyond_measurement_error() -> None:
     clocks = [clock("a", 0.25, 0.2), clock("b", -0.5, 0.01), clock("c", None, detail="no answer in 2 s")]
-    found = by_name(judge_network({"nodes": ["a", "b", "c"], "clocks": clocks, "links": []}))
+    found = by_name(network_checks({"nodes": ["a", "b", "c"], "clocks": clocks, "links": []}))
     assert "clock of a" not in found
     assert found["clock of b"].outcome == "warning"
     assert "500.0 ms (± 10.0) behind" in found["clock of b"].found
@@ -184,13 +184,13 @@ def test_read_only_token_skips_network_measurement_with_warning(
     """Regression: this was reported as a controller that had stopped responding."""
     found: list[Check] = []
 
-    async def story(job: scripted.Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: scripted.Job, running: asyncio.Task[int]) -> None:
         endpoint = Endpoint("127.0.0.1", int(job.server.url.rsplit(":", 1)[1]))
         reader = Controller(endpoint, read_token(scripted.TOKEN), None)
         found.extend(await asyncio.to_thread(lambda: list(reader.checks())))
         job.controller.request_stop("SIGTERM", hard=True)
 
-    scripted.play(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), story)
+    scripted.play(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
     assert "failed" not in [check.outcome for check in found]
     assert found[-1].outcome == "warning" and "may only read" in found[-1].found
 
@@ -237,9 +237,9 @@ def outcomes(answer: Any) -> dict[str, dict[str, str]]:
 
 def test_command_finishes_in_time_and_prints_json(tmp_path: Path) -> None:
     started_s = time.monotonic()
-    code, answer, complaint = doctor(tmp_path)
+    code, answer, stderr = doctor(tmp_path)
     assert time.monotonic() - started_s < 30, "20 s, on a machine that is not busy with tests"
-    assert code == 0, complaint
+    assert code == 0, stderr
     assert answer["ok"]
     names = outcomes(answer)
     assert {"python", "kernel", "pidfd", "shared memory", "open files", "loopback", "disk", "torch"} <= set(
@@ -251,10 +251,10 @@ def test_command_finishes_in_time_and_prints_json(tmp_path: Path) -> None:
 def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = {"torch": "2.15.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
     answer["supported_releases"] = torch_compat.SUPPORTED_RELEASES
-    assert next(pytorch._judge(answer | {"torch": "2.11.0"})).outcome == "ok"
-    check = next(pytorch._judge(answer))
+    assert next(pytorch._to_checks(answer | {"torch": "2.11.0"})).outcome == "ok"
+    check = next(pytorch._to_checks(answer))
     assert (check.outcome, check.found) == ("warning", "PyTorch 2.15.1, without CUDA")
-    assert "torch==2.13.*" in check.cure
+    assert "torch==2.13.*" in check.fix
     monkeypatch.setattr(torch, "__version__", "2.15.1")
     line = torch_compat.explain([torch_compat.Missing("torch.thing", torch_compat.GATE, "is missing")])
     assert line.startswith("PyTorch 2.15.1: torch.thing is missing") and line.endswith(
@@ -278,9 +278,9 @@ def test_missing_pytorch_fails(tmp_path: Path) -> None:
 
 
 def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
-    code, _, complaint = doctor(tmp_path, "--join", "127.0.0.1:1")
+    code, _, stderr = doctor(tmp_path, "--join", "127.0.0.1:1")
     assert code == 2
-    assert "--token-file" in complaint
-    code, _, complaint = doctor(tmp_path, "--run", "nowhere")
+    assert "--token-file" in stderr
+    code, _, stderr = doctor(tmp_path, "--run", "nowhere")
     assert code == 2
-    assert "there is no run directory nowhere" in complaint
+    assert "there is no run directory nowhere" in stderr

@@ -34,7 +34,7 @@ from tests.unit.core.harness import Job, training
 from tests.unit.ledger.test_store import tamper
 
 
-def written(job: Job, place: Path, **options: Any) -> Path:
+def write_ledger(job: Job, place: Path, **options: Any) -> Path:
     """Write a job's ledger entries to a new run directory and return it."""
     place.mkdir(parents=True)
     with Ledger(place / "ledger.sqlite", **options) as ledger:
@@ -79,13 +79,13 @@ def lost_node(place: Path, seconds: int, since: str = "2026-03-01") -> Path:
 @pytest.fixture
 def runs(tmp_path: Path) -> Path:
     """Jobs of two clusters."""
-    written(killed_and_rebuilt(), tmp_path / "runs" / "east" / "a")
-    written(same_failure(-9), tmp_path / "runs" / "east" / "b")
-    written(script_failed(), tmp_path / "runs" / "west" / "c")
+    write_ledger(killed_and_rebuilt(), tmp_path / "runs" / "east" / "a")
+    write_ledger(same_failure(-9), tmp_path / "runs" / "east" / "b")
+    write_ledger(script_failed(), tmp_path / "runs" / "west" / "c")
     return tmp_path / "runs"
 
 
-def told(capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0) -> str:
+def guarantee(capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0) -> str:
     assert run(["guarantee", *map(str, arguments)]) == code
     captured = capsys.readouterr()
     return captured.out if code == 0 else captured.err
@@ -95,7 +95,7 @@ def test_report_merges_clusters_and_counts_copies_once(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shutil.copytree(runs / "east" / "a", runs / "west" / "copy of a")
-    found = json.loads(told(capsys, "report", runs, "--json"))
+    found = json.loads(guarantee(capsys, "report", runs, "--json"))
     total = found["total"]
     assert (total["failures"], total["resolved"], total["supported_failures"]) == (3, 1, 2)
     assert len(found["ledgers"]) == found["jobs"]["all"] == 3
@@ -106,14 +106,14 @@ def test_report_merges_clusters_and_counts_copies_once(
     assert found["years"][0]["met"] is False and found["years"][0]["credit"] == 0.25
     assert found["terms"]["target"] == 0.9 and found["terms"]["credit"] == 0.25
     terms = ["--target", "50", "--credit", "10%", "--contract-start", "2025-07-01"]
-    found = json.loads(told(capsys, "report", runs, *terms, "--json"))
+    found = json.loads(guarantee(capsys, "report", runs, *terms, "--json"))
     assert found["terms"] == {"target": 0.5, "credit": 0.1, "start": "2025-07-01"}
     assert found["years"][0]["from"] == "2025-07-01" and all(year["met"] for year in found["years"])
 
 
 def test_markdown_and_html_agree(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    text, page = told(capsys, "report", runs, "--md"), told(capsys, "report", runs, "--html")
-    assert text == told(capsys, "report", runs)
+    text, page = guarantee(capsys, "report", runs, "--md"), guarantee(capsys, "report", runs, "--html")
+    assert text == guarantee(capsys, "report", runs)
     assert "| all failures | 3 | 1 | 33.33% |" in text
     assert "| supported failures | 2 | 1 | 50% |" in text
     assert "missed so far" in text and "nodes online | 100%" in text
@@ -138,21 +138,21 @@ def test_markdown_and_html_agree(runs: Path, capsys: pytest.CaptureFixture[str])
 def test_report_shows_credit_and_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     days = iter(range(0, 10**6, 2))
     clock: dict[str, Any] = {"clock_ns": lambda: next(days) * 86_400 * 10**9}
-    place = written(same_failure(-9), tmp_path / "run", **clock)
+    place = write_ledger(same_failure(-9), tmp_path / "run", **clock)
     blame = {"text": "rank 1 alone was outside the collective"}
     nodes = [{"node": "here", "folder": "evidence/incident-1/here"}]
     with Ledger(place / "ledger.sqlite", **clock) as ledger:
         ledger.append("note", {"about": "evidence", "incident": 1, "blame": blame, "nodes": nodes})
-    text = told(capsys, "report", place, "--md", "--contract-start", "1970-01-01")
+    text = guarantee(capsys, "report", place, "--md", "--contract-start", "1970-01-01")
     assert "missed in 1 contract year: credit is due" in text
     assert "| missed | 25% of the next renewal or expansion |" in text
     assert "rank 1 alone was outside the collective" in text and "evidence/incident-1/here" in text
 
 
 def test_report_shows_cost_of_failures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    ended(written(rolled_back(), tmp_path / "runs" / "rolled back", **every(60)))
+    ended(write_ledger(rolled_back(), tmp_path / "runs" / "rolled back", **every(60)))
     lost_node(tmp_path / "runs" / "lost node", 60)
-    found = json.loads(told(capsys, "report", tmp_path / "runs", "--json"))
+    found = json.loads(guarantee(capsys, "report", tmp_path / "runs", "--json"))
     by_outcome = {one["outcome"]: one for one in found["incidents"]}
     back, rebuilt = by_outcome["rollback"], by_outcome["rebuilt from a replica"]
     assert (back["steps_lost"], back["at_most"], rebuilt["steps_lost"], rebuilt["at_most"]) == (
@@ -166,7 +166,7 @@ def test_report_shows_cost_of_failures(tmp_path: Path, capsys: pytest.CaptureFix
     assert found["wasted_gpu_s"] == pytest.approx(back["wasted_gpu_s"] + 2 * 1.5)
     assert found["causes"] == {"host": 2}
     assert found["outcomes"] == {"rollback": 1, "rebuilt from a replica": 1}
-    text = told(capsys, "report", tmp_path / "runs")
+    text = guarantee(capsys, "report", tmp_path / "runs")
     for row in (
         "| steps lost | 40 at most |",
         "| steps retried | 2 |",
@@ -178,8 +178,8 @@ def test_report_shows_cost_of_failures(tmp_path: Path, capsys: pytest.CaptureFix
         "| 1.50 s, 0 steps lost, 1 retried |",
     ):
         assert row in text
-    alone = told(capsys, "report", tmp_path / "runs" / "lost node")
-    assert "| nodes online | 84.61% |" in alone, "n1 was lost for 2 of 7 minutes, n2 was there for 6"
+    run_standalone = guarantee(capsys, "report", tmp_path / "runs" / "lost node")
+    assert "| nodes online | 84.61% |" in run_standalone, "n1 was lost for 2 of 7 minutes, n2 was there for 6"
 
 
 @pytest.mark.parametrize("make", [script_failed, rolled_back, training])
@@ -187,17 +187,17 @@ def test_lost_training_is_reported_despite_full_node_uptime(
     make: Callable[[], Job], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """This includes a ledger that stops abruptly at an unknown step."""
-    place = written(make(), tmp_path / "run", **every(60))
+    place = write_ledger(make(), tmp_path / "run", **every(60))
     if make is rolled_back:
         ended(place)
     with LedgerReader(place / "ledger.sqlite") as reader:
         entries = reader.entries()
     began = next(entry for entry in entries if entry.kind == "generation")
     failed = next((entry for entry in entries if entry.kind == "incident"), entries[-1])
-    stalled_s = json.loads(told(capsys, "report", place, "--json"))["stalled_s"]
+    stalled_s = json.loads(guarantee(capsys, "report", place, "--json"))["stalled_s"]
     wasted_s = failed.time_s - began.time_s + stalled_s
     kept = 1 - wasted_s / (entries[-1].time_s - entries[0].time_s)
-    text = told(capsys, "report", place)
+    text = guarantee(capsys, "report", place)
     assert "| nodes online | 100% |" in text and 0 < kept < 0.97
     assert f"| GPU time not lost to failures | at least {percent(kept)} |" in text
     assert ("all steps of 1 job whose ledger stops abruptly" in text) is (make is training)
@@ -207,53 +207,53 @@ def test_from_date_excludes_earlier_failures(tmp_path: Path, capsys: pytest.Capt
     lost_node(tmp_path / "a", 60, "2026-03-01")
     lost_node(tmp_path / "b", 60, "2026-03-11")
     for since, count in (("2026-03-01", 2), ("2026-03-11", 1), ("2026-03-11T00:05", 0)):
-        found = json.loads(told(capsys, "report", tmp_path, "--from", since, "--json"))
+        found = json.loads(guarantee(capsys, "report", tmp_path, "--from", since, "--json"))
         assert (found["total"]["failures"], len(found["incidents"])) == (count, count)
 
 
 def test_summary_covers_only_contract_years(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    written(same_failure(-9), tmp_path / "early", **every(60, "2024-01-01"))
+    write_ledger(same_failure(-9), tmp_path / "early", **every(60, "2024-01-01"))
     lost_node(tmp_path / "later", 60, "2025-06-01")
 
-    def verdict(start: str, *more: str) -> str:
-        return told(capsys, "report", tmp_path, "--contract-start", start, *more).splitlines()[2]
+    def summary(start: str, *more: str) -> str:
+        return guarantee(capsys, "report", tmp_path, "--contract-start", start, *more).splitlines()[2]
 
-    assert verdict("2100-01-01").startswith("**No contract year has begun")
-    assert "the first one begins on 2100-01-01" in verdict("2100-01-01")
+    assert summary("2100-01-01").startswith("**No contract year has begun")
+    assert "the first one begins on 2100-01-01" in summary("2100-01-01")
     # Failures before the contract start belong to no contract year.
-    whole = verdict("2025-01-01", "--to", "2025-12-31")
+    whole = summary("2025-01-01", "--to", "2025-12-31")
     assert whole == "**100%: 1 of 1 failure cost no progress (target 90%, met so far).**"
-    assert "(target 90%, met)" in verdict("2025-01-01", "--to", "2026-01-01")
-    assert "1 of 2 failures" in verdict("2024-01-01", "--to", "2025-12-31")
-    assert "missed in 1 contract year: credit is due" in verdict("2024-01-01", "--to", "2025-12-31")
-    assert "met in every contract year" in verdict("2025-01-01", "--to", "2026-06-01")
+    assert "(target 90%, met)" in summary("2025-01-01", "--to", "2026-01-01")
+    assert "1 of 2 failures" in summary("2024-01-01", "--to", "2025-12-31")
+    assert "missed in 1 contract year: credit is due" in summary("2024-01-01", "--to", "2025-12-31")
+    assert "met in every contract year" in summary("2025-01-01", "--to", "2026-06-01")
 
 
 def test_credit_is_due_only_when_a_year_is_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    place = written(same_failure(-9), tmp_path / "run", **every(60, "2024-01-01"))
+    place = write_ledger(same_failure(-9), tmp_path / "run", **every(60, "2024-01-01"))
     for until, due, word in (
         ("2024-12-31", 0.0, "| missed so far | 25% of the next renewal or expansion would be due |"),
         ("2025-01-01", 0.25, "| missed | 25% of the next renewal or expansion |"),
     ):
         terms = ("--contract-start", "2024-01-01", "--to", until)
-        [year] = json.loads(told(capsys, "report", place, *terms, "--json"))["years"]
+        [year] = json.loads(guarantee(capsys, "report", place, *terms, "--json"))["years"]
         assert (year["met"], year["credit_due"]) == (False, due)
-        assert word in told(capsys, "report", place, *terms)
+        assert word in guarantee(capsys, "report", place, *terms)
 
 
 def test_report_respects_period_and_rejects_bad_options(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = json.loads(told(capsys, "report", runs, "--to", "2020-01-01", "--json"))
+    found = json.loads(guarantee(capsys, "report", runs, "--to", "2020-01-01", "--json"))
     assert found["total"]["failures"] == 0 and found["total"]["rate_of_all"] is None
     for wrong in (["--from", "soon"], ["--target", "110"], ["--from", "2030-01-01"], ["--json", "--html"]):
-        assert wrong[0] in told(capsys, "report", runs, *wrong, code=2)
-    assert "no ledger" in told(capsys, "report", runs / "nowhere", code=2)
+        assert wrong[0] in guarantee(capsys, "report", runs, *wrong, code=2)
+    assert "no ledger" in guarantee(capsys, "report", runs / "nowhere", code=2)
 
 
 def test_altered_ledger_produces_no_report(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tamper(runs / "east" / "a" / "ledger.sqlite", "UPDATE entries SET body = '{}' WHERE sequence = 9")
-    assert "entry 9 (note) was altered" in told(capsys, "report", runs, code=1)
+    assert "entry 9 (note) was altered" in guarantee(capsys, "report", runs, code=1)
 
 
 def test_diverging_ledger_copies_are_rejected(
@@ -263,31 +263,31 @@ def test_diverging_ledger_copies_are_rejected(
     for number, name in enumerate(("other", "east/a")):
         with Ledger(runs / name / "ledger.sqlite") as ledger:
             ledger.append("note", {"number": number})
-    assert "start as the same ledger but diverge" in told(capsys, "report", runs, code=1)
+    assert "start as the same ledger but diverge" in guarantee(capsys, "report", runs, code=1)
 
 
 def test_ledgers_diverging_at_failover_use_the_newer_term(
     runs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Regression: an entry that no follower had acknowledged caused the whole report to be rejected."""
-    before = json.loads(told(capsys, "report", runs, "--json"))
-    heir = runs / "east" / "a" / "controller-2-node1"
-    heir.mkdir()
-    shutil.copy(runs / "east" / "a" / "ledger.sqlite", heir)
-    with Ledger(heir / "ledger.sqlite") as ledger:
+    before = json.loads(guarantee(capsys, "report", runs, "--json"))
+    successor = runs / "east" / "a" / "controller-2-node1"
+    successor.mkdir()
+    shutil.copy(runs / "east" / "a" / "ledger.sqlite", successor)
+    with Ledger(successor / "ledger.sqlite") as ledger:
         ledger.append("note", {"about": "controller", "seat": "node1", "term": 2})
     with Ledger(runs / "east" / "a" / "ledger.sqlite") as ledger:
         for _ in range(2):
             ledger.append("note", {"text": "unconfirmed"})
-    after = json.loads(told(capsys, "report", runs, "--json"))
+    after = json.loads(guarantee(capsys, "report", runs, "--json"))
     assert after["total"] == before["total"]
-    assert str(heir / "ledger.sqlite") in [one["path"] for one in after["ledgers"]]
+    assert str(successor / "ledger.sqlite") in [one["path"] for one in after["ledgers"]]
 
 
 # ---- verify ---------------------------------------------------------------------------------------
 
 
-def alone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProcess[str]:
+def run_standalone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProcess[str]:
     """Run a copy of verify_ledger.py as a customer would, without any installed package."""
     copy = tmp_path / "elsewhere" / "check.py"
     copy.parent.mkdir(exist_ok=True)
@@ -321,22 +321,22 @@ def alone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.CompletedProc
 def test_standalone_verifier_names_first_bad_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], statement: str, flaw: str
 ) -> None:
-    place = written(killed_and_rebuilt(), tmp_path / "run")
+    place = write_ledger(killed_and_rebuilt(), tmp_path / "run")
     tamper(place / "ledger.sqlite", statement)
-    done = alone(tmp_path, place / "ledger.sqlite")
+    done = run_standalone(tmp_path, place / "ledger.sqlite")
     assert (done.returncode, done.stderr) == (int(bool(flaw)), "")
     assert done.stdout.startswith(flaw) if flaw else "the chain holds" in done.stdout
-    assert flaw in told(capsys, "verify", place, code=int(bool(flaw)))
+    assert flaw in guarantee(capsys, "verify", place, code=int(bool(flaw)))
     with LedgerReader(place / "ledger.sqlite") as reader:  # the reader that reports use
         assert (reader.verify().flaw or "").startswith(flaw)
 
 
 def test_damaged_ledger_gives_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    place = written(killed_and_rebuilt(), tmp_path / "run")
+    place = write_ledger(killed_and_rebuilt(), tmp_path / "run")
     tamper(place / "ledger.sqlite", "DROP TABLE head")
-    done = alone(tmp_path, place / "ledger.sqlite")
+    done = run_standalone(tmp_path, place / "ledger.sqlite")
     assert done.returncode == 1 and done.stderr == "sqlite3.OperationalError: no such table: head\n"
-    assert "is damaged: no such table: head" in told(capsys, "verify", place, code=1)
+    assert "is damaged: no such table: head" in guarantee(capsys, "verify", place, code=1)
 
 
 def test_standalone_verifier_reads_from_a_read_only_disk(tmp_path: Path) -> None:
@@ -352,23 +352,23 @@ def test_standalone_verifier_reads_from_a_read_only_disk(tmp_path: Path) -> None
             for name in ("ledger.sqlite", "ledger.sqlite-wal"):
                 shutil.copy(tmp_path / name, disk / "not folded")
             subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
-            folded = alone(tmp_path, disk / "folded" / "ledger.sqlite")
+            folded = run_standalone(tmp_path, disk / "folded" / "ledger.sqlite")
             assert (folded.returncode, folded.stderr) == (0, "") and "1 entries" in folded.stdout
-            other = alone(tmp_path, disk / "not folded" / "ledger.sqlite")
+            other = run_standalone(tmp_path, disk / "not folded" / "ledger.sqlite")
             assert other.returncode == 1 and "unable to open" in other.stderr
             with pytest.raises(UsageError, match="copy both"):
                 LedgerReader(disk / "not folded" / "ledger.sqlite")
 
 
 def test_rewritten_chain_lacks_the_printed_head(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    honest = written(killed_and_rebuilt(), tmp_path / "run")
-    forged = written(killed_and_rebuilt(), tmp_path / "forged")
+    honest = write_ledger(killed_and_rebuilt(), tmp_path / "run")
+    forged = write_ledger(killed_and_rebuilt(), tmp_path / "forged")
     with LedgerReader(honest / "ledger.sqlite") as reader:
         heads = [reader.entries()[6].hash, reader.entries()[-1].hash[:16]]
-    assert alone(tmp_path, honest / "ledger.sqlite", *heads).returncode == 0
-    done = alone(tmp_path, forged / "ledger.sqlite", *heads)
+    assert run_standalone(tmp_path, honest / "ledger.sqlite", *heads).returncode == 0
+    done = run_standalone(tmp_path, forged / "ledger.sqlite", *heads)
     assert done.returncode == 1 and "the chain was rewritten" in done.stdout
-    assert "rewritten" in told(capsys, "verify", forged, "--head", heads[0], code=1)
+    assert "rewritten" in guarantee(capsys, "verify", forged, "--head", heads[0], code=1)
 
 
 def test_standalone_verifier_is_short_enough_to_audit() -> None:
@@ -382,14 +382,14 @@ def test_standalone_verifier_is_short_enough_to_audit() -> None:
 def test_correction_is_appended_with_its_author(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place = runs / "east" / "a"
     why = ["--by", "ops", "--because", "the loss jumped"]
-    assert "corrects incident 1" in told(capsys, "correct", place, 1, "--not-resolved", *why)
-    assert "hash chain verified" in told(capsys, "verify", place)
-    found = json.loads(told(capsys, "report", place, "--json"))
+    assert "corrects incident 1" in guarantee(capsys, "correct", place, 1, "--not-resolved", *why)
+    assert "hash chain verified" in guarantee(capsys, "verify", place)
+    found = json.loads(guarantee(capsys, "report", place, "--json"))
     assert found["total"]["resolved"] == 0 and found["incidents"][0]["corrections"][0]["by"] == "ops"
-    assert "corrected by ops: the loss jumped" in told(capsys, "report", place)
-    assert "no incident 7" in told(capsys, "correct", place, 7, "--not-resolved", *why, code=2)
-    assert "--cause" in told(capsys, "correct", place, 1, "--cause", "weather", *why, code=2)
-    assert "--not-resolved" in told(capsys, "correct", place, 1, *why, code=2)
+    assert "corrected by ops: the loss jumped" in guarantee(capsys, "report", place)
+    assert "no incident 7" in guarantee(capsys, "correct", place, 7, "--not-resolved", *why, code=2)
+    assert "--cause" in guarantee(capsys, "correct", place, 1, "--cause", "weather", *why, code=2)
+    assert "--not-resolved" in guarantee(capsys, "correct", place, 1, *why, code=2)
 
 
 # ---- heads ----------------------------------------------------------------------------------------
@@ -400,10 +400,10 @@ def test_head_is_recorded_periodically(tmp_path: Path) -> None:
     lines: list[str] = []
 
     async def a_while(heads: Heads) -> None:
-        telling = asyncio.create_task(heads.run(interval_s=0.001))
+        task = asyncio.create_task(heads.run(interval_s=0.001))
         while len(lines) < 2:
             await asyncio.sleep(0.001)
-        telling.cancel()
+        task.cancel()
 
     with Ledger(tmp_path / "ledger.sqlite") as ledger:
         entry = ledger.append("job", {})
@@ -430,17 +430,17 @@ def test_signed_heads_are_verified_with_the_public_key(
         )
         if name == "ours":
             pem = key.private_bytes(form.Encoding.PEM, form.PrivateFormat.PKCS8, form.NoEncryption())
-    place = written(killed_and_rebuilt(), tmp_path / "run")
-    assert "no head in it is signed" in told(capsys, "verify", place, "--public-key", public[0], code=1)
+    place = write_ledger(killed_and_rebuilt(), tmp_path / "run")
+    assert "no head in it is signed" in guarantee(capsys, "verify", place, "--public-key", public[0], code=1)
     with Ledger(place / "ledger.sqlite") as ledger:
         last = ledger.tip[0]
         Heads(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
-    assert f"vouches for entries 1 to {last}" in told(capsys, "verify", place, "--public-key", public[0])
-    assert "not of this key" in told(capsys, "verify", place, "--public-key", public[1], code=1)
+    assert f"vouches for entries 1 to {last}" in guarantee(capsys, "verify", place, "--public-key", public[0])
+    assert "not of this key" in guarantee(capsys, "verify", place, "--public-key", public[1], code=1)
     # A forger can copy a signature into a rewritten chain, but it signs a different hash.
     with LedgerReader(place / "ledger.sqlite") as reader:
         copied = reader.entries()[-1].value()
-    forged = written(killed_and_rebuilt(), tmp_path / "forged")
+    forged = write_ledger(killed_and_rebuilt(), tmp_path / "forged")
     with Ledger(forged / "ledger.sqlite") as ledger:
         ledger.append("note", copied)
-    assert "signs another entry" in told(capsys, "verify", forged, "--public-key", public[0], code=1)
+    assert "signs another entry" in guarantee(capsys, "verify", forged, "--public-key", public[0], code=1)

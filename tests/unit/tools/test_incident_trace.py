@@ -82,10 +82,10 @@ def check_format(file: Mapping[str, Any]) -> None:
 
 
 def test_rows_show_victim_survivor_and_replacement_at_ledger_times() -> None:
-    stands = [
+    states = [
         {"rank": 2, "alive": True, "waited_s": 0.25, "step": 7, "phase": "STEP", "at": "train.py:3 in f"}
     ]
-    incident = told(killed(), gathered={"stands": stands})
+    incident = told(killed(), gathered={"stands": states})
     file = trace(incident)
     check_format(file)
     rows = spans(file["traceEvents"])
@@ -95,14 +95,14 @@ def test_rows_show_victim_survivor_and_replacement_at_ledger_times() -> None:
     assert sum(lasted.values()) == pytest.approx(incident["total_s"])
     [(_, detected, _), *_] = rows["phases"]
     dead = next(row for row in rows["rank 1"] if row[0] == "worker 1 is lost")
-    heir = next(row for row in rows["rank 1"] if row[0] == "worker 3 takes over")
-    assert dead[1] == detected and dead[2] == heir[1]
+    replacement = next(row for row in rows["rank 1"] if row[0] == "worker 3 takes over")
+    assert dead[1] == detected and dead[2] == replacement[1]
     waits = next(row for row in rows["rank 2"] if row[0] == "waits for others")
-    assert (waits[1], waits[2]) == (0, 250_000_000) and waits[2] == heir[1]
+    assert (waits[1], waits[2]) == (0, 250_000_000) and waits[2] == replacement[1]
     # The vote and transfer spans end at their recorded times, instead of being placed back to back.
     member = next(one for one in incident["members"] if one["worker"] == 3)
     copy = next(row for row in rows["rank 1"] if row[0] == "transfer")
-    assert (copy[2] - heir[1]) / 1e9 == pytest.approx(member["received_s"], abs=1e-8)
+    assert (copy[2] - replacement[1]) / 1e9 == pytest.approx(member["received_s"], abs=1e-8)
     assert (copy[2] - copy[1]) / 1e9 == pytest.approx(0.05, abs=1e-8) and copy[1] > waits[2] + 50_000_000
     date_s = file["otherData"]["unix_time_of_0_s"] + dead[1] / 1e9
     assert date_s == pytest.approx(1000.0 - incident["phases_s"]["detect"])

@@ -17,7 +17,7 @@ from keepstep.tools.prove import runs
 from keepstep.tools.prove.compare import Death, Difference, first_difference, usual_cause
 from keepstep.tools.prove.faults import Strike, beyond_the_end, deaths, read_faults, strikes
 from keepstep.tools.prove.record import RunRecord
-from keepstep.tools.prove.runs import NoProof, Proof, Request, Run, carry_out, verdict
+from keepstep.tools.prove.runs import Inconclusive, Proof, Request, Run, describe_result, run_proof
 from keepstep.tools.prove.view import ProveView
 from tests.unit.tools.prove_records import read_record
 
@@ -165,8 +165,8 @@ def test_torn_line_does_not_hide_the_next_entry(tmp_path: Path) -> None:
     file.parent.mkdir()
     whole = '{"fingerprint": true, "step": 3, "tensors": {"a": "00", "b": "11"}}'
     file.write_text('{"fingerprint": true, "step": 2, "tensors": {"a": "00", "b": "1' + whole + "\n")
-    prints = read_record(tmp_path).prints[0]
-    assert list(prints) == [3] and prints[3].tensors() == {"a": "00", "b": "11"}
+    digests = read_record(tmp_path).digests[0]
+    assert list(digests) == [3] and digests[3].tensors() == {"a": "00", "b": "11"}
 
 
 def test_growing_file_is_read_incrementally(tmp_path: Path) -> None:
@@ -182,14 +182,14 @@ def test_growing_file_is_read_incrementally(tmp_path: Path) -> None:
     assert record.steps == 1
     file.write_text("".join(lines))
     record.poll()
-    assert [record.prints[0][step].tensors() for step in range(3)] == [{"a": "00"}, {"a": "01"}, {"a": "02"}]
+    assert [record.digests[0][step].tensors() for step in range(3)] == [{"a": "00"}, {"a": "01"}, {"a": "02"}]
 
 
 # ---- usual causes -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("found", "agrees", "said"),
+    ("found", "agrees", "expected"),
     [
         (Difference(what="value", name="loss", rank=0, step=0), False, "torch.manual_seed"),
         (Difference(what="tensor", name="w", rank=0, step=3), False, "use_deterministic_algorithms"),
@@ -197,8 +197,8 @@ def test_growing_file_is_read_incrementally(tmp_path: Path) -> None:
         (Difference(what="missing", name="x", rank=0, step=3), False, "depend on time"),
     ],
 )
-def test_usual_cause_fits_the_difference(found: Difference, agrees: bool, said: str) -> None:
-    assert said in usual_cause(found, state_agrees=agrees)
+def test_usual_cause_fits_the_difference(found: Difference, agrees: bool, expected: str) -> None:
+    assert expected in usual_cause(found, state_agrees=agrees)
 
 
 # ---- faults -----------------------------------------------------------------------------------------
@@ -235,8 +235,8 @@ def prove_with(
     monkeypatch: pytest.MonkeyPatch,
     *,
     second: Change = lambda rank, line: line,
-    harmed: Change = lambda rank, line: line,
-    harmed_exit: int = 0,
+    faulted: Change = lambda rank, line: line,
+    faulted_exit: int = 0,
     struck: bool = True,
     faults: tuple[str, ...] = ("rank=1,step=2",),
 ) -> Proof:
@@ -250,23 +250,23 @@ def prove_with(
         }
     ]
 
-    def made_up(request: Request, run_dir: Path, view: ProveView, *, limit_s: float, **given: object) -> Run:
+    def fake_run(request: Request, run_dir: Path, view: ProveView, *, limit_s: float, **given: object) -> Run:
         with_faults = bool(given.get("faults"))
-        change = harmed if with_faults else second if run_dir.name == "undisturbed-2" else None
+        change = faulted if with_faults else second if run_dir.name == "undisturbed-2" else None
         record = write_run(run_dir, change) if change else write_run(run_dir)
         if with_faults and struck:
             (run_dir / "faults").mkdir()
             (run_dir / "faults" / "0.done").write_text("1.0 worker 1\n")
         return Run(
             record=record,
-            exit_code=harmed_exit if with_faults else 0,
+            exit_code=faulted_exit if with_faults else 0,
             seconds=1.0,
             incidents=incidents if with_faults and struck else [],
             last_output="the end",
         )
 
-    monkeypatch.setattr(runs, "_run", made_up)
-    return carry_out(request_for(*faults), tmp_path, ProveView(Console(file=io.StringIO())))
+    monkeypatch.setattr(runs, "_run", fake_run)
+    return run_proof(request_for(*faults), tmp_path, ProveView(Console(file=io.StringIO())))
 
 
 def request_for(*faults: str) -> Request:
@@ -281,18 +281,18 @@ def request_for(*faults: str) -> Request:
     )
 
 
-def said(proof: Proof) -> str:
-    return "\n".join(verdict(request_for("rank=1,step=2"), proof))
+def result_text(proof: Proof) -> str:
+    return "\n".join(describe_result(request_for("rank=1,step=2"), proof))
 
 
 def test_equal_runs_with_injected_fault_are_identical(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    proof = prove_with(tmp_path, monkeypatch, harmed=at(1, 2, "fingerprint"))
+    proof = prove_with(tmp_path, monkeypatch, faulted=at(1, 2, "fingerprint"))
     assert (proof.exit_code, proof.identical, proof.recomputed_steps) == (0, True, 1)
-    assert said(proof).startswith("Identical: 5 steps on 2 ranks")
-    told = proof.as_json()
-    assert told["faults"][0]["struck"] and told["first_difference"] is None and len(told["incidents"]) == 1
+    assert result_text(proof).startswith("Identical: 5 steps on 2 ranks")
+    body = proof.as_json()
+    assert body["faults"][0]["struck"] and body["first_difference"] is None and len(body["incidents"]) == 1
 
 
 def test_nondeterministic_script_skips_the_run_with_faults(
@@ -300,39 +300,41 @@ def test_nondeterministic_script_skips_the_run_with_faults(
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, second=at(0, 1, "value", loss=3.0))
     assert (proof.exit_code, proof.deterministic, proof.identical) == (3, False, None)
-    assert "so recovery cannot be verified" in said(proof) and "'loss' in step 1 on rank 0" in said(proof)
+    assert "so recovery cannot be verified" in result_text(
+        proof
+    ) and "'loss' in step 1 on rank 0" in result_text(proof)
     assert not (tmp_path / "with-faults").exists()
 
 
 def test_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    proof = prove_with(tmp_path, monkeypatch, harmed=at(0, 4, "value", loss=3.0))
+    proof = prove_with(tmp_path, monkeypatch, faulted=at(0, 4, "value", loss=3.0))
     assert (proof.exit_code, proof.identical) == (1, False)
-    assert said(proof).startswith(
+    assert result_text(proof).startswith(
         "Not identical: the first difference is the reported value 'loss' in step 4"
     )
-    told: Mapping[str, object] = proof.as_json()["first_difference"]
-    assert told == {"what": "value", "name": "loss", "rank": 0, "step": 4, "expected": 0.2, "found": 3.0}
+    body: Mapping[str, object] = proof.as_json()["first_difference"]
+    assert body == {"what": "value", "name": "loss", "rank": 0, "step": 4, "expected": 0.2, "found": 3.0}
 
 
 def test_run_that_does_not_survive_its_faults_is_not_identical(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    proof = prove_with(tmp_path, monkeypatch, harmed_exit=1)
+    proof = prove_with(tmp_path, monkeypatch, faulted_exit=1)
     assert (proof.exit_code, proof.identical) == (1, False)
-    assert "exits with code 1" in said(proof) and "the end" in said(proof)
+    assert "exits with code 1" in result_text(proof) and "the end" in result_text(proof)
 
 
 def test_failure_before_any_injected_fault_is_inconclusive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(NoProof, match="code 1 before any fault was injected"):
-        prove_with(tmp_path, monkeypatch, harmed_exit=1, struck=False)
+    with pytest.raises(Inconclusive, match="code 1 before any fault was injected"):
+        prove_with(tmp_path, monkeypatch, faulted_exit=1, struck=False)
 
 
 def test_fault_that_was_not_injected_is_inconclusive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proof = prove_with(tmp_path, monkeypatch, struck=False)
     assert (proof.exit_code, proof.identical) == (4, None)
-    assert said(proof).startswith("Inconclusive: a fault was not injected")
+    assert result_text(proof).startswith("Inconclusive: a fault was not injected")
 
 
 def test_fault_beyond_the_end_is_found_before_the_third_run(
@@ -340,7 +342,7 @@ def test_fault_beyond_the_end_is_found_before_the_third_run(
 ) -> None:
     proof = prove_with(tmp_path, monkeypatch, faults=("rank=1,step=2", "rank=1,step=99"))
     assert proof.exit_code == 4 and not (tmp_path / "with-faults").exists()
-    assert "the script has 5 steps, the last is step 4" in said(proof)
+    assert "the script has 5 steps, the last is step 4" in result_text(proof)
 
 
 # ---- bad input -----------------------------------------------------------------------------------------
@@ -410,11 +412,11 @@ def test_fault_flags_may_follow_the_script(
     (tmp_path / "train.py").write_text("")
     asked: list[runs.Request] = []
 
-    def carry_out(request: runs.Request, *_: object) -> None:
+    def fake_proof(request: runs.Request, *_: object) -> None:
         asked.append(request)
         raise UsageError("far enough")
 
-    monkeypatch.setattr(runs, "carry_out", carry_out)
+    monkeypatch.setattr(runs, "run_proof", fake_proof)
     run(["prove", *line.split()])
     [request] = asked
     assert (request.ranks, request.args, request.faults[0].rank) == (ranks, args, 1)
@@ -426,8 +428,8 @@ def test_fault_kind_of_the_other_option_is_rejected() -> None:
 
 
 def test_injection_json_includes_the_fault() -> None:
-    told = Strike(fault=parse_fault("rank=0,step=1,at=gate")).as_json()
-    assert told == {
+    body = Strike(fault=parse_fault("rank=0,step=1,at=gate")).as_json()
+    assert body == {
         "rank": 0,
         "step": 1,
         "at": "gate",

@@ -13,8 +13,8 @@ from keepstep.cli.main import run
 from keepstep.client.step_reports import read_reports
 from keepstep.core.actions import Persist
 from keepstep.ledger.store import Ledger
-from keepstep.tools.report.page import gathered, page
-from keepstep.tools.report.stats import RunFacts, Spread, facts_of
+from keepstep.tools.report.page import downsample, page
+from keepstep.tools.report.stats import RunStats, Spread, compute_stats
 from tests.unit.client.test_step_reports import step, write
 from tests.unit.tools.test_incident_trace import killed
 
@@ -42,34 +42,34 @@ def trained(folder: Path, slow: dict[int, float], ranks: int = 2, steps: int = 2
 
 def test_goodput_excludes_time_beyond_the_median_step(tmp_path: Path) -> None:
     trained(tmp_path, {8: 5.0, 15: 11.0})
-    facts = facts_of(STATUS, [incident(1, 107.5, 112.5, target=8)], read_reports(tmp_path), 0.0)
-    assert facts.usual_s == 1.0 and facts.startup_s == 10.0 and facts.span_s == 17 + 5 + 11 + 0.25
-    assert [(one.step, one.lost_s, one.incidents) for one in facts.stalls] == [(8, 4.0, (1,)), (15, 10.0, ())]
-    assert (facts.lost_to_incidents_s, facts.lost_otherwise_s) == (4.0, 10.0)
-    assert facts.goodput == pytest.approx(19.25 / 33.25)
-    assert facts.losses[3] == Spread(low=3.0, mean=3.5, high=4.0) and facts.step_of(1) == 8
+    stats = compute_stats(STATUS, [incident(1, 107.5, 112.5, target=8)], read_reports(tmp_path), 0.0)
+    assert stats.median_step_s == 1.0 and stats.startup_s == 10.0 and stats.span_s == 17 + 5 + 11 + 0.25
+    assert [(one.step, one.lost_s, one.incidents) for one in stats.stalls] == [(8, 4.0, (1,)), (15, 10.0, ())]
+    assert (stats.lost_to_incidents_s, stats.lost_otherwise_s) == (4.0, 10.0)
+    assert stats.goodput == pytest.approx(19.25 / 33.25)
+    assert stats.losses[3] == Spread(low=3.0, mean=3.5, high=4.0) and stats.step_of(1) == 8
 
 
 def test_training_before_a_restart_from_scratch_is_lost(tmp_path: Path) -> None:
     for rank in (0, 1):
         write(tmp_path, rank, *(step(number, 100.0 + number) for number in range(10)))
         write(tmp_path, rank, *(step(number, 130.0 + number, generation=1) for number in range(20)))
-    facts = facts_of(STATUS, [incident(1, 109.5, 130.5, target=None)], read_reports(tmp_path), 0.0)
-    assert facts.step_of(1) == 0 and facts.lost_to_incidents_s == 29.0 and facts.span_s == 49.0
+    stats = compute_stats(STATUS, [incident(1, 109.5, 130.5, target=None)], read_reports(tmp_path), 0.0)
+    assert stats.step_of(1) == 0 and stats.lost_to_incidents_s == 29.0 and stats.span_s == 49.0
 
 
 def test_goodput_without_reports_comes_from_the_ledger() -> None:
-    told = [incident(1, 100, 106), incident(2, 104, 110), incident(3, 120, 130, resolution="moved")]
-    facts = facts_of(STATUS, told, read_reports(Path("nowhere")), 0.0)
-    assert facts.goodput == pytest.approx(50 / 60), "overlaps count once, and a migration costs nothing"
-    assert "The script reported no steps" in page(facts)
+    incidents = [incident(1, 100, 106), incident(2, 104, 110), incident(3, 120, 130, resolution="moved")]
+    stats = compute_stats(STATUS, incidents, read_reports(Path("nowhere")), 0.0)
+    assert stats.goodput == pytest.approx(50 / 60), "overlaps count once, and a migration costs nothing"
+    assert "The script reported no steps" in page(stats)
 
 
 def test_downsampling_preserves_peaks() -> None:
     values = {
         number: Spread(low=1.0, mean=1.0, high=99.0 if number == 777 else 1.0) for number in range(10_000)
     }
-    points, width = gathered(values)
+    points, width = downsample(values)
     assert len(points) == 770 and width == 13 and max(point.high for _, point in points) == 99.0
 
 
@@ -79,13 +79,13 @@ def test_non_finite_losses_do_not_break_the_page(tmp_path: Path) -> None:
         0,
         *(step(n, 100.0 + n, loss=x) for n, x in enumerate([3.0, float("nan"), float("inf"), 3.0])),
     )
-    facts = facts_of(STATUS, [], read_reports(tmp_path), 0.0)
-    text = page(facts)
-    assert facts.not_numbers == 2 and "2 steps had a non-finite loss" in text
+    stats = compute_stats(STATUS, [], read_reports(tmp_path), 0.0)
+    text = page(stats)
+    assert stats.non_finite_steps == 2 and "2 steps had a non-finite loss" in text
     assert "The reports of rank 1 are missing" in text and not re.search(r"\bnan\b|\binf\b", text)
     for empty in (
-        RunFacts(status={}, incidents=[]),
-        facts_of(STATUS, [], read_reports(Path("nowhere")), 0.0),
+        RunStats(status={}, incidents=[]),
+        compute_stats(STATUS, [], read_reports(Path("nowhere")), 0.0),
     ):
         assert "<h1>" in page(empty)
 
@@ -113,9 +113,9 @@ def test_command_writes_self_contained_page(tmp_path: Path, capsys: pytest.Captu
     assert not re.search(r"https?://|<script|<link|<img|url\(", text)
     assert re.search(r"goodput</\w+>\s*<\w+[^>]*>\d+\.\d%", text) and "Stalls <small>" in text
     assert 'href="#incident-1"' in text and 'id="incident-1"' in text and "ended by SIGKILL" in text
-    for told in ([str(tmp_path), "--html"], ["--html", "--run", str(tmp_path)]):
+    for arguments in ([str(tmp_path), "--html"], ["--html", "--run", str(tmp_path)]):
         (tmp_path / "report.html").unlink(missing_ok=True)
-        assert run(["report", *told]) == 0 and (tmp_path / "report.html").read_text() == text
+        assert run(["report", *arguments]) == 0 and (tmp_path / "report.html").read_text() == text
     capsys.readouterr()
     assert run(["report", str(tmp_path)]) == 0
     assert re.search(r"goodput +\d+\.\d%", capsys.readouterr().out)
@@ -125,11 +125,11 @@ def test_command_writes_self_contained_page(tmp_path: Path, capsys: pytest.Captu
 
 def test_job_name_and_reason_are_html_escaped(tmp_path: Path) -> None:
     trained(tmp_path, {})
-    told = incident(1, 107.5, 108.0, target=8, reason="<script>alert(1)</script>")
-    text = page(facts_of({**STATUS, "job": "<b>"}, [told], read_reports(tmp_path), 0.0))
+    hostile = incident(1, 107.5, 108.0, target=8, reason="<script>alert(1)</script>")
+    text = page(compute_stats({**STATUS, "job": "<b>"}, [hostile], read_reports(tmp_path), 0.0))
     assert (
         "<script" not in text
         and "<b>&" not in text
         and "&lt;script&gt;" in text
-        and json.dumps(told) not in text
+        and json.dumps(hostile) not in text
     )

@@ -32,7 +32,7 @@ def trained(nodes: int) -> Job:
     return job
 
 
-def pictures(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
+def statuses(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the full status and the truncated one that the terminal uses."""
     whole, small = (
         live_status(job.machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
@@ -41,7 +41,7 @@ def pictures(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
     return whole, small
 
 
-def drawn(status: dict[str, Any]) -> str:
+def render(status: dict[str, Any]) -> str:
     console = Console(width=160, record=True, file=io.StringIO())
     console.print(status_view.draw_table(status))
     return console.export_text()
@@ -51,27 +51,27 @@ def test_truncated_status_renders_like_full_status() -> None:
     job = trained(nodes=80)
     job.tell(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
     job.tell(AgentDisconnected(node="n70", reason="gone"))
-    whole, small = pictures(job)
+    whole, small = statuses(job)
     assert len(small["workers"]) < 2 * status_view.MAX_ROWS < len(whole["workers"])
     assert len(small["workers"]) + small["workers_not_shown"] == len(whole["workers"])
     assert small["step"] == whole["step"] == 49
     assert status_view.progress_line(small) == status_view.progress_line(
         whole
     ) and "8 spares" in status_view.progress_line(small)
-    assert drawn(small) == drawn(whole)
-    assert "disconnected" in drawn(small) and "560-567" in drawn(small)
+    assert render(small) == render(whole)
+    assert "disconnected" in render(small) and "560-567" in render(small)
 
 
 def test_truncated_status_counts_every_disconnected_agent() -> None:
     job = trained(nodes=100)
     for number in range(90):
         job.tell(AgentDisconnected(node=f"n{number}", reason="cut"))
-    whole, small = (status_view.standing_lines(picture) for picture in pictures(job))
+    whole, small = (status_view.summary_lines(job_status) for job_status in statuses(job))
     assert small == whole and "... and 86 more" in small
 
 
 def test_small_job_status_is_not_truncated() -> None:
-    whole, small = pictures(trained(nodes=3))
+    whole, small = statuses(trained(nodes=3))
     assert whole == small and "workers_not_shown" not in whole
 
 
@@ -81,13 +81,13 @@ def test_truncated_status_includes_dead_ranks() -> None:
         job.tell(WorkerExited(worker=spare["worker"], status=-9))
     victim = job.generation.ranks[123]
     job.tell(WorkerExited(worker=victim, status=-9, step=50))
-    _, small = pictures(job)
+    _, small = statuses(job)
     assert [row["rank"] for row in small["workers"] if row["state"] == "dead"] == [123]
 
 
 def test_many_connected_nodes_take_one_line() -> None:
-    whole, _ = pictures(trained(nodes=status_view.MAX_ROWS + 1))
-    assert "65 nodes, all connected" in drawn(whole)
+    whole, _ = statuses(trained(nodes=status_view.MAX_ROWS + 1))
+    assert "65 nodes, all connected" in render(whole)
 
 
 def test_truncated_status_is_much_cheaper_than_full_status() -> None:

@@ -9,8 +9,8 @@ import pytest
 from keepstep.client.views.status import progress_line, protection_line
 
 
-def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
-    protection = {"on": True, "reason": "", "ranks": [], **shield}
+def status(mode: str = "run", **overrides: Any) -> dict[str, Any]:
+    protection = {"on": True, "reason": "", "ranks": [], **overrides}
     return {
         "mode": mode,
         "state": "running",
@@ -23,7 +23,7 @@ def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("picture", "said"),
+    ("job_status", "expected"),
     [
         (status(), ""),
         (status("observe", on=False, reason="mode observe"), "observe mode: failures are detected and reported"),
@@ -33,7 +33,7 @@ def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
         ({**status(), "protection": None}, ""),
     ],
 )  # fmt: skip
-def test_protection_line_gives_reason_and_ranks(picture: dict[str, Any], said: str) -> None:
-    line = protection_line(picture)
-    assert line.startswith(said) and bool(line) == bool(said)
-    assert progress_line(picture).endswith(line)
+def test_protection_line_gives_reason_and_ranks(job_status: dict[str, Any], expected: str) -> None:
+    line = protection_line(job_status)
+    assert line.startswith(expected) and bool(line) == bool(expected)
+    assert progress_line(job_status).endswith(line)

@@ -32,7 +32,7 @@ def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
     return {**live_status({**machine.snapshot(), **changes}, IncidentBook(), mode="run", started_s=0.0)}
 
 
-def drawn(value: dict[str, Any]) -> str:
+def render(value: dict[str, Any]) -> str:
     console = Console(width=160, record=True, file=io.StringIO())
     console.print(status_view.status_group(value))
     return console.export_text()
@@ -43,7 +43,7 @@ def test_nodes_are_listed_with_labels_ranks_and_spares() -> None:
     assert [node["node"] for node in shown["nodes"]] == ["n0", "n1"]
     assert sorted(rank for node in shown["nodes"] for rank in node["ranks"]) == [0, 1]
     assert sum(node["spares"] for node in shown["nodes"]) == shown["spares"]["hot"] == 1
-    text = drawn(shown)
+    text = render(shown)
     assert "rack=r1" in text and "spares: 1 hot" in text and "protection on" in text
     assert all(str(4000 + worker["worker"]) in text for worker in shown["workers"])
 
@@ -62,23 +62,23 @@ def test_snapshot_without_nodes_is_rendered() -> None:
     machine = JobMachine(JobConfig(world_size=1, job="j"))
     old = {name: value for name, value in machine.snapshot().items() if name != "nodes"}
     shown = live_status(old, IncidentBook(), mode="run", started_s=0.0)
-    assert shown["nodes"] == [] and "setup" in drawn(shown)
+    assert shown["nodes"] == [] and "setup" in render(shown)
 
 
 def test_no_worker_is_a_spare_before_ranks_are_assigned() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j")))
     job.tell(AgentJoined(node="a", slots=3))
     shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
-    text = drawn(shown)
+    text = render(shown)
     assert text.count("starting") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
 
 
 def test_protection_off_and_missing_backups_are_shown() -> None:
-    shield = {"on": False, "reason": "a self-check failed", "ranks": [1]}
-    text = drawn(status(protection=shield, unkept_ranks=[0, 1]))
+    overrides = {"on": False, "reason": "a self-check failed", "ranks": [1]}
+    text = render(status(protection=overrides, unkept_ranks=[0, 1]))
     assert "protection off for rank 1: a self-check failed" in text and "protection on" not in text
     assert "per-rank state without a backup: ranks 0-1" in text
-    assert "but not recovered" in drawn({**status(), "mode": "observe"})
+    assert "but not recovered" in render({**status(), "mode": "observe"})
 
 
 def test_large_job_lists_only_unusual_rows() -> None:
@@ -87,7 +87,7 @@ def test_large_job_lists_only_unusual_rows() -> None:
     shown["workers"] = [{**row, "rank": n, "worker": n, "state": "playing", "step": 50} for n in range(2000)]
     shown["workers"][7]["step"] = 3
     shown["workers"][9]["state"] = "dead"
-    text = drawn(shown)
+    text = render(shown)
     assert "2000 workers" in text and len(text.splitlines()) < 30
 
 
@@ -102,7 +102,7 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
         "steps_recomputed": 1,
         "blame": {"kind": "outsider", "text": "rank 2 stood outside"},
     }
-    assert status_view.incident_line(incident, asked=" --run r", now_s=1190.0).splitlines() == [
+    assert status_view.incident_line(incident, flags=" --run r", now_s=1190.0).splitlines() == [
         "incident 3, 3 min ago: rank 1: worker 1 was ended by SIGKILL",
         "  rebuilt from live copies: 0.250 s, 0 steps lost, 1 recomputed",
         "  rank 2 stood outside",
@@ -126,19 +126,19 @@ def test_dead_controller_status_explains_effect_and_fix() -> None:
         "silence": None,
         "again": "cd /w && keepstep controller t.py",
     }
-    text = drawn(lost)
+    text = render(lost)
     assert "TRAINING CONTINUES" in text and "\n  cd /w && keepstep controller t.py" in text
-    assert "THE OTHER RANKS WAIT" in drawn({**lost, "ranks_beside": True})
-    heirs = {"heirs": ["b", "c"], "goes_on_at": None}
-    waits = drawn({**lost, **heirs})
+    assert "THE OTHER RANKS WAIT" in render({**lost, "ranks_beside": True})
+    failover = {"heirs": ["b", "c"], "goes_on_at": None}
+    waits = render({**lost, **failover})
     assert waits.index("One of b, c should replace it") < waits.index("cd /w && keepstep controller t.py")
-    moved = drawn({**lost, **heirs, "goes_on_at": "http://10.0.0.2:1", "run_dir": "r d"})
+    moved = render({**lost, **failover, "goes_on_at": "http://10.0.0.2:1", "run_dir": "r d"})
     assert (
         "keepstep status --join http://10.0.0.2:1 --token-file 'r d/token'" in moved and "cd /w" not in moved
     )
-    alone = drawn({**lost, "again": None})
+    alone = render({**lost, "again": None})
     assert "Its workers exited with it" in alone and "CONTINUES" not in alone
-    silent = drawn({**lost, "state": "unreachable", "silence": "the controller at u is not responding"})
+    silent = render({**lost, "state": "unreachable", "silence": "the controller at u is not responding"})
     assert "is not responding" in silent and "--join HOST:PORT" in silent and "controller died" not in silent
 
 
@@ -146,8 +146,8 @@ def test_spares_line_explains_missing_spares() -> None:
     def line(wanted: int, slots_free: int = 0, **spares: int) -> str:
         counts = {"hot": 0, "warm": 0, "starting": 0, **spares}
         status = {"generation": 0, "spares": counts, "spares_wanted": wanted, "slots_free": slots_free}
-        [told] = status_view.standing_lines(status)
-        return told
+        [fields] = status_view.summary_lines(status)
+        return fields
 
     assert line(2, hot=1, warm=1) == "spares: 1 hot, 1 warm"
     assert line(2, hot=1, starting=1) == "spares: 1 hot, 1 starting of 2"
@@ -160,14 +160,16 @@ def test_spares_line_explains_missing_spares() -> None:
 def test_disconnected_agent_is_shown_with_ranks_and_fix() -> None:
     job = status()
     job["nodes"][1]["state"] = "disconnected"
-    text = drawn(job)
+    text = render(job)
     assert "the agent of n1 is disconnected (ranks 1): restart it with the same command" in text
     assert "n0 is" not in text
 
 
 def test_waiting_line_shows_cause_and_deadline() -> None:
-    told = {"waiting_for": "a free slot for rank 1", "gives_up_s": 1540}
-    assert status_view.waiting_line(told, 1000.0).endswith("rank 1; in 9 min the job will exit with code 75")
+    fields = {"waiting_for": "a free slot for rank 1", "gives_up_s": 1540}
+    assert status_view.waiting_line(fields, 1000.0).endswith(
+        "rank 1; in 9 min the job will exit with code 75"
+    )
     job = Job(JobMachine(JobConfig(world_size=2, spares=0, spare_timeout_s=600.0)))
     job.now_s = time.monotonic()
     job.tell(AgentJoined(node="a", slots=2))
@@ -183,7 +185,7 @@ def test_waiting_line_shows_cause_and_deadline() -> None:
 def test_migrations_drains_and_backfill_jobs_each_have_a_line() -> None:
     move = {"rank": 2, "target": 7, "stage": "preparing", "waits": "", "reason": "hot"}
     waiting = {"rank": 1, "target": None, "stage": "asked", "waits": "a spare", "reason": "fan"}
-    lines = status_view.standing_lines(
+    lines = status_view.summary_lines(
         {
             "moves": [move, waiting],
             "draining": {"b": "fan"},
@@ -211,11 +213,17 @@ def test_status_time_scales_linearly_with_nodes() -> None:
         ranks, spares = workers(0, 8 * nodes - 8), workers(8 * nodes - 8, 8)
         places = [{"node": f"node{n}", "slots": 8} for n in range(nodes)]
         facts = {"ranks": ranks, "spares": spares, "nodes": places, "world_size": len(ranks)}
-        told = dict.fromkeys(("job", "state", "generation", "published", "restarts", "ledger_lost", "reason"))
+        fields = dict.fromkeys(
+            ("job", "state", "generation", "published", "restarts", "ledger_lost", "reason")
+        )
         started_s = time.process_time()
-        picture = live_status({**told, "exit_code": None, **facts}, IncidentBook(), mode="run", started_s=0.0)
+        job_status = live_status(
+            {**fields, "exit_code": None, **facts}, IncidentBook(), mode="run", started_s=0.0
+        )
         spent_s = time.process_time() - started_s
-        assert picture["nodes"][3]["ranks"] == list(range(24, 32)) and picture["nodes"][-1]["spares"] == 8
+        assert (
+            job_status["nodes"][3]["ranks"] == list(range(24, 32)) and job_status["nodes"][-1]["spares"] == 8
+        )
         return spent_s
 
     small_s, large_s = (min(shown_s(nodes) for _ in range(5)) for nodes in (256, 2048))

@@ -17,7 +17,7 @@ from keepstep.tools.cost.formulas import (
     young_interval,
 )
 from keepstep.tools.cost.inputs import FailureRate, Inputs
-from keepstep.tools.cost.simulation import World, simulate
+from keepstep.tools.cost.simulation import Deviations, simulate
 from keepstep.tools.cost.strategies import checkpoints, migration, strategies
 
 MEDIUM = Inputs(gpus=2_048, gpu_hour=3, mttf_h=14.42, spares=4)
@@ -44,10 +44,12 @@ def test_simulation_is_reproducible_by_seed() -> None:
     assert first == again != simulate(migration(MEDIUM), MEDIUM, failures=500, seed=6)
 
 
-@pytest.mark.parametrize("worse", [World(together=0.3), World(offenders=0.5)], ids=["together", "offenders"])
-def test_correlated_or_repeated_failures_use_more_spares(worse: World) -> None:
+@pytest.mark.parametrize(
+    "worse", [Deviations(together=0.3), Deviations(offenders=0.5)], ids=["together", "offenders"]
+)
+def test_correlated_or_repeated_failures_use_more_spares(worse: Deviations) -> None:
     plain = simulate(migration(MEDIUM), MEDIUM)
-    hard = simulate(migration(MEDIUM), MEDIUM, world=worse)
+    hard = simulate(migration(MEDIUM), MEDIUM, deviations=worse)
     assert hard.no_spare > 1.3 * plain.no_spare
     assert hard.goodput < plain.goodput
 
@@ -56,15 +58,15 @@ def test_repeat_failures_affect_every_strategy() -> None:
     """If half of the repaired machines stay faulty, failures double, most of them soon after another."""
     for strategy in strategies(MEDIUM):
         plain, again = (
-            1 - simulate(strategy, MEDIUM, world=world).goodput * (1 + strategy.overhead)
-            for world in (World(), World(offenders=0.5))
+            1 - simulate(strategy, MEDIUM, deviations=deviations).goodput * (1 + strategy.overhead)
+            for deviations in (Deviations(), Deviations(offenders=0.5))
         )
         assert again > 1.4 * plain, strategy.name
 
 
 def test_only_the_mean_of_the_lead_time_matters() -> None:
     """Erlang's formula holds for any distribution, and the simulation must agree."""
-    spread = simulate(migration(MEDIUM), MEDIUM, failures=40_000, world=World(lead_spread=1.0))
+    spread = simulate(migration(MEDIUM), MEDIUM, failures=40_000, deviations=Deviations(lead_spread=1.0))
     fixed = simulate(migration(MEDIUM), MEDIUM, failures=40_000)
     assert spread.no_spare == pytest.approx(fixed.no_spare, rel=0.1)
     assert spread.no_spare != fixed.no_spare, "the spread never reached the simulation"
@@ -107,9 +109,9 @@ def test_mttf_for_a_goodput_inverts_the_model(analysis: Analysis) -> None:
 
 
 def test_sensitivities_are_sorted_largest_first(analysis: Analysis) -> None:
-    swings = [influence.swing for influence in analysis.influences]
+    swings = [sensitivity.swing for sensitivity in analysis.sensitivities]
     assert swings == sorted(swings, reverse=True)
-    assert analysis.influences[0].name == "mean time to failure"
+    assert analysis.sensitivities[0].name == "mean time to failure"
 
 
 @pytest.mark.parametrize(
