@@ -13,17 +13,17 @@ from keepstep.sim.fleet import Month
 from keepstep.sim.replay import SAYS, Replayed, rates
 from keepstep.tools.guarantee.view import percent
 
-SHOWN = 10  # failures that were not resolved, told one by one
+MAX_LISTED = 10  # maximum number of unresolved failures to list
 
 
-def json_body(month: Month, played: Replayed) -> dict[str, Any]:
-    every, supported = rates(played.failures)
+def json_body(month: Month, result: Replayed) -> dict[str, Any]:
+    every, supported = rates(result.failures)
     return {
         "gpus": month.ranks,
         "spares": month.spares,
         "rate_of_all": every.share,
         "rate_of_supported": supported.share,
-        "guarantee": played.guarantee.body(),
+        "guarantee": result.guarantee.body(),
         "failures": [
             {
                 **asdict(one.failure),
@@ -32,13 +32,13 @@ def json_body(month: Month, played: Replayed) -> dict[str, Any]:
                 "stalled_s": one.stalled_s,
                 "reason": one.reason,
             }
-            for one in played.failures
+            for one in result.failures
         ],
     }
 
 
-def show(month: Month, played: Replayed) -> None:
-    console, found = Console(), played.failures
+def show(month: Month, result: Replayed) -> None:
+    console, found = Console(), result.failures
     hows = [how for how in SAYS if any(one.how == how for one in found)]
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("cause")
@@ -50,27 +50,28 @@ def show(month: Month, played: Replayed) -> None:
     console.print(f"{month.ranks:,} ranks, {month.spares} spares, {month.replicas} copies of each state")
     console.print(table)
     every, supported = rates(found)
-    for rate, of in ((every, "failures"), (supported, "failures that are not the script's own bugs")):
+    for rate, of in ((every, "failures"), (supported, "failures other than bugs in the script")):
         if rate.share is not None:
             console.print(
-                f"{rate.resolved} of {rate.failures} {of} cost no committed step: {percent(rate.share)}",
+                f"{rate.resolved} of {rate.failures} {of} lost no committed step: {percent(rate.share)}",
                 soft_wrap=True,
             )
-    told = played.guarantee.body()
+    totals = result.guarantee.body()
     console.print(
-        f"`keepstep guarantee report` would count {told['resolved']} of {told['failures']} incidents as resolved, and "
-        f"{told['resolved_supported']} of {told['supported_failures']} supported ones: {percent(told['rate_of_supported'])}",
+        f"`keepstep guarantee report` would count {totals['resolved']} of {totals['failures']} incidents as resolved, and "
+        f"{totals['resolved_supported']} of {totals['supported_failures']} supported ones: {percent(totals['rate_of_supported'])}",
         soft_wrap=True,
     )
     lost = [one for one in found if not one.kept and one.how not in ("down", "nothing")]
-    for one in lost[:SHOWN]:
+    for one in lost[:MAX_LISTED]:
         console.print(
             f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {SAYS[one.how]} ({one.reason})",
             markup=False,
         )
-    if len(lost) > SHOWN:
-        console.print(f"and {len(lost) - SHOWN} more (--json names them all)")
+    if len(lost) > MAX_LISTED:
+        console.print(f"and {len(lost) - MAX_LISTED} more (--json lists them all)")
     console.print(
-        "Decided by the shipped controller. Taken for granted: how long recoveries and repairs take (the options), that a recovery "
-        "that was decided works, and that silent corruption is noticed. A real cluster will hardly do better."
+        "The decisions come from the real controller. The simulation assumes the recovery and repair "
+        "times given in the options, that every recovery succeeds, and that silent corruption is "
+        "detected. A real cluster is unlikely to do better."
     )

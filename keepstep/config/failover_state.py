@@ -1,6 +1,6 @@
-"""What a controller leaves to the node that takes its place: the job as it was asked for, in words that are read again there.
+"""The failover state: the job configuration that a replacement controller needs.
 
-The ledger says what has happened; here is what it does not say. No secret is among it.
+It complements the ledger, which records only what has happened. It contains no secrets.
 """
 
 from __future__ import annotations
@@ -21,55 +21,60 @@ from keepstep.wire.messages import JobSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Estate:
-    """`council`: its seats, and which of them is ours now. `policy`: as a file has it. `beside`: the node whose agent and
-    ranks ended with the earlier controller; empty where it was alone. `advertise`: this node's address; `port`: where
-    the earlier one listened; `gone_since_s`: when it was heard last, by this machine's monotonic clock."""
+class FailoverState:
+    """The failover state as read by the elected node.
+
+    Attributes:
+        council: The failover membership, with this node as the leader.
+        policy: The health policy as TOML.
+        embedded_node: The node whose agent and ranks exited with the previous controller, if any.
+        advertise: This node's address.
+        port: The port on which the previous controller listened.
+        gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
+    """
 
     council: Council
     spec: JobSpec
     settings: Mapping[str, str]
     policy: str
-    beside: str
+    embedded_node: str
     advertise: str
     port: int
     gone_since_s: float
     entries: Path
 
 
-def kit_of(
-    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, beside: str, port: int
+def build_failover_state(
+    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, embedded_node: str, port: int
 ) -> dict[str, Any]:
-    """Return the controller's part of the failover state as JSON values. See `Estate` for the arguments."""
+    """Return the controller's part of the failover state as JSON values. See `FailoverState`."""
     return {
         "spec": as_json(spec),
         "settings": dict(settings),
         "policy": write_policy(policy),
-        "beside": beside,
+        "beside": embedded_node,
         "port": port,
     }
 
 
-def read_estate(folder: Path) -> Estate:
-    """What this node's agent has laid down. Raises UsageError."""
+def read_failover_state(folder: Path) -> FailoverState:
+    """Read the failover state that this node's agent wrote. Raises UsageError."""
     try:
         raw = json.loads((folder / ESTATE).read_text())
         kit = raw["kit"]
         spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
-            raise ValueError("it describes no job")
-        return Estate(
+            raise ValueError("invalid job spec")
+        return FailoverState(
             council=Council(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
             spec=spec,
             settings=dict(kit["settings"]),
             policy=str(kit["policy"]),
-            beside=str(kit["beside"]),
+            embedded_node=str(kit["beside"]),
             advertise=str(raw["advertise"]),
             port=int(kit["port"]),
             gone_since_s=float(raw["gone_since_s"]),
             entries=folder / ENTRIES,
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise UsageError(
-            f"{folder} holds no job that this node could go on with: {in_short(error)}"
-        ) from None
+        raise UsageError(f"{folder} has no usable failover state: {in_short(error)}") from None

@@ -15,7 +15,10 @@ MAX_SCRIPT_BYTES = 4 << 20
 
 
 def calls_init(script: Path) -> bool:
-    """False also if the file cannot be read or parsed, or may call `init_process_group` instead."""
+    """Return whether the script calls `keepstep.init()`.
+
+    Returns False if it cannot be read or parsed, or if it may call `init_process_group` instead.
+    """
     try:
         if not script.is_file() or script.stat().st_size > MAX_SCRIPT_BYTES:
             return False

@@ -1,4 +1,4 @@
-"""How an analysis of costs looks in a terminal, and how files are written."""
+"""Print a cost analysis, and write its output files."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from pathlib import Path
 from textwrap import wrap
 
 from keepstep.tools.cost.analysis import Analysis
-from keepstep.tools.cost.tables import given, tables, words
+from keepstep.tools.cost.tables import describe_inputs, tables, text_sections
 
 HEADING_WIDTH = 8
 
 
 def show(analysis: Analysis) -> None:
-    """Tables first, then what has to be said beside them."""
+    """Print the inputs, the tables and the text sections."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     console = Console()
-    for sentence in given(analysis):
+    for sentence in describe_inputs(analysis):
         console.print(Text(sentence))
     for table in tables(analysis):
         drawn = Table(box=None, padding=(0, 1, 0, 0))
         for place, column in enumerate(table.columns):
-            # Headings may break, cells never: it fits 80 columns.
+            # Wrap headings but not cells, so that the table fits in 80 columns.
             heading = "\n".join(wrap(column, HEADING_WIDTH, break_long_words=False))
             drawn.add_column(heading, justify="right" if place else "left", no_wrap=True)
         for row in table.rows:
@@ -31,7 +31,7 @@ def show(analysis: Analysis) -> None:
         console.print()
         console.print(Text(table.title, style="bold"))
         console.print(drawn)
-    for title, sentences in words(analysis):
+    for title, sentences in text_sections(analysis):
         console.print()
         console.print(Text(title, style="bold"))
         for sentence in sentences:
@@ -39,7 +39,7 @@ def show(analysis: Analysis) -> None:
 
 
 def write_file(name: str, data: bytes) -> None:
-    """Raises UsageError when the file cannot be written."""
+    """Write a file, creating its directory. Raises UsageError on failure."""
     from keepstep.errors import UsageError
 
     try:

@@ -1,6 +1,6 @@
-"""PyTorch looked at from outside: a process of its own tries the pieces that protection leans on.
+"""Check the PyTorch internals that Keepstep depends on, in a subprocess.
 
-The command line never loads PyTorch; the answer comes as JSON from `keepstep.trainer.torch_compat`.
+The CLI never imports PyTorch, so `keepstep.trainer.torch_compat` runs the checks and prints JSON.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from keepstep.tools.doctor.host import Check
 MODULE = "keepstep.trainer.torch_compat"
 
 
-class TorchLook:
-    """Started at once, asked at the end: importing PyTorch takes seconds."""
+class TorchProbe:
+    """Starts the subprocess immediately and collects it last, because importing PyTorch takes seconds."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -33,14 +33,17 @@ class TorchLook:
         )
 
     def checks(self, until_s: float) -> Iterator[Check]:
-        """What it found, by the monotonic time `until_s`."""
+        """Yield the results, waiting at most until the monotonic time `until_s`."""
         began_s = time.monotonic()
         try:
             out, err = self._process.communicate(timeout=max(0.1, until_s - began_s))
         except subprocess.TimeoutExpired:
             self.close()
-            cure = f"the machine is busy, or its disk slow; alone: {sys.executable} -m {MODULE}"
-            yield Check("torch", "warning", "PyTorch did not answer in time", cure)
+            fix = (
+                f"the machine is busy, or its disk is slow; run this check separately: {sys.executable} -m "
+                f"{MODULE}"
+            )
+            yield Check("torch", "warning", "PyTorch did not answer in time", fix)
             return
         try:
             answer: dict[str, Any] = json.loads(out.splitlines()[-1])
@@ -48,29 +51,29 @@ class TorchLook:
             last = (err.strip().splitlines() or [f"exit code {self._process.returncode}"])[-1]
             yield Check("torch", "failed", f"cannot be used: {last[:300]}", "pip install 'torch>=2.11,<2.15'")
             return
-        yield from _judge(answer)
+        yield from _to_checks(answer)
 
     def close(self) -> None:
-        """End it if it still runs."""
+        """Kill the subprocess if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.communicate()
 
 
-def _judge(answer: dict[str, Any]) -> Iterator[Check]:
+def _to_checks(answer: dict[str, Any]) -> Iterator[Check]:
     cuda = f", CUDA {answer['cuda']}" if answer["cuda"] else ", without CUDA"
     found = f"PyTorch {answer['torch']}{cuda}"
     known = any(str(answer["torch"]).startswith(f"{release}.") for release in answer["supported_releases"])
-    cure = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
-    yield Check("torch", "ok" if known else "warning", found, cure)
+    fix = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
+    yield Check("torch", "ok" if known else "warning", found, fix)
     if not answer["gloo"]:
         yield Check("gloo", "failed", "this PyTorch has no gloo", "install a PyTorch with gloo")
     missing = answer["missing"]
     count = len(answer["pieces"])
     if not missing:
-        yield Check("torch's own pieces", "ok", f"all {count} that protection leans on are there and work")
+        yield Check("torch internals", "ok", f"all {count} that Keepstep depends on are present and work")
     for piece in missing:
         what = f"{piece['name']} {piece['detail']} (for {piece['purpose']})"
         effect = answer["optional_features"].get(piece["purpose"], "jobs train unprotected")
-        cure = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
-        yield Check("torch's own pieces", "failed", what, cure)
+        fix = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
+        yield Check("torch internals", "failed", what, fix)

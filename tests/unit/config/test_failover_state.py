@@ -1,4 +1,4 @@
-"""What a controller leaves to another node: the same job comes out of it, whatever settings there are."""
+"""The failover state reproduces the job's options on another node."""
 
 from __future__ import annotations
 
@@ -9,16 +9,25 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.control.failover import ENTRIES, ESTATE
-from keepstep.config.failover_state import read_estate
-from keepstep.config.options import RunOptions, choose
+from keepstep.config.failover_state import read_failover_state
+from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
 from keepstep.launcher import failover, successor
 from keepstep.launcher.head import _spec
 from keepstep.ledger.store import Entry, Ledger, restore
 
-# What belongs to a place, or is a secret of it; `job_named`: there it is always named.
-OF_THE_PLACE = {"run_dir", "bind", "endpoint", "trust", "node", "node_rank", "job_named", "estate"}
-OF_THE_PLACE |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
+# Options that are specific to a machine, or secret. `job_named` is always true after a failover.
+MACHINE_SPECIFIC = {
+    "run_dir",
+    "bind",
+    "endpoint",
+    "trust",
+    "node",
+    "node_rank",
+    "job_named",
+    "failover_state",
+}
+MACHINE_SPECIFIC |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
 
 def options_of(folder: Path) -> RunOptions:
@@ -56,7 +65,7 @@ def options_of(folder: Path) -> RunOptions:
         "policy": str(folder / "policy.toml"),
         "log_dir": str(folder / "run"),
     }
-    return choose(
+    return resolve_run_options(
         given,
         script="train.py",
         args=("--lr", "1"),
@@ -68,9 +77,9 @@ def options_of(folder: Path) -> RunOptions:
     )
 
 
-def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path) -> None:
+def test_every_job_option_survives_failover(tmp_path: Path) -> None:
     options = options_of(tmp_path)
-    default = choose(
+    default = resolve_run_options(
         {},
         script="x",
         args=(),
@@ -85,7 +94,7 @@ def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path
     token = place / "token"
     token.touch(mode=0o600)
     token.write_text("a-token-of-these-tests")
-    succession = failover.succession_of(options, _spec(options), (), 29400)
+    succession = failover.failover_config(options, _spec(options), (), 29400)
     assert succession is not None
     left = {
         "kit": succession.kit,
@@ -94,22 +103,22 @@ def test_every_setting_of_the_job_comes_out_again_on_another_node(tmp_path: Path
         "seats": ["(controller)", "a", "b"],
     }
     (place / ESTATE).write_text(json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0}))
-    found = successor._options(read_estate(place), place)
+    found = successor._options(read_failover_state(place), place)
     for field in dataclasses.fields(RunOptions):
-        if field.name not in OF_THE_PLACE:
+        if field.name not in MACHINE_SPECIFIC:
             mine, theirs = getattr(options, field.name), getattr(found, field.name)
             assert theirs == mine != getattr(default, field.name), field.name
 
 
-def test_a_folder_without_an_estate_is_refused_in_one_line(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="holds no job that this node could go on with"):
-        read_estate(tmp_path)
+def test_missing_or_invalid_failover_state_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="has no usable failover state"):
+        read_failover_state(tmp_path)
     (tmp_path / ESTATE).write_text('{"kit": 3}')
-    with pytest.raises(UsageError, match="holds no job"):
-        read_estate(tmp_path)
+    with pytest.raises(UsageError, match="has no usable failover state"):
+        read_failover_state(tmp_path)
 
 
-def test_a_ledger_that_is_made_of_a_copy_is_the_same_ledger(tmp_path: Path) -> None:
+def test_ledger_restored_from_entries_has_the_same_head(tmp_path: Path) -> None:
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
     with Ledger(tmp_path / "one" / "ledger.sqlite") as one:

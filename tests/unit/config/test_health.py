@@ -1,4 +1,4 @@
-"""The settings of health sources: the page's own example is read, every source is built of it, mistakes are named."""
+"""Settings of health sources: the documented example works, and errors name the setting."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.config.health import choose_sources
+from keepstep.config.health import resolve_sources
 from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
-from keepstep.launcher.health_sources import CLASSES, watch_of
+from keepstep.launcher.health_sources import CLASSES, build_source_runner
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
 
-def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [example] = [
         text for text in re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL) if "[sources" in text
     ]
     (tmp_path / "keepstep.toml").write_text(example)
-    options = choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    options = resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
-    watch = watch_of(options, "n0", 2, tmp_path, lambda text, level: None)
+    watch = build_source_runner(options, "n0", 2, tmp_path, lambda text, level: None)
     assert watch is not None
     sources = {runner.source.name: vars(runner.source) for runner in watch._runners}
     assert tuple(sources) == SOURCES == tuple(CLASSES)
@@ -35,7 +35,7 @@ def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("[sources.prometheus]\nurl = 'localhost:9400'", "url in .sources.prometheus. must begin with http"),
         ("[sources.prometheus]\nmetrics = {a = 1}", "metrics in .sources.prometheus. must be a table"),
@@ -43,7 +43,7 @@ def test_the_pages_example_sets_up_every_source(tmp_path: Path, monkeypatch: pyt
         ("[sources.dcgm]\nurl = 'a'", "unknown source dcgm"),
     ],
 )
-def test_a_mistake_in_a_sources_settings_is_one_line(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_source_setting_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "keepstep.toml").write_text(text)
-    with pytest.raises(UsageError, match=said):
-        choose_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    with pytest.raises(UsageError, match=message):
+        resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)

@@ -1,4 +1,4 @@
-"""The demo's own judgement: what it plans from a seed, what it calls identical, what it shows and refuses."""
+"""The demo's fault plan, comparison, display and input validation."""
 
 from __future__ import annotations
 
@@ -17,47 +17,47 @@ from keepstep.cli.main import run as run_command
 from keepstep.client.step_reports import Final, Line, Reports
 from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
-from keepstep.tools.demo.charts import IncidentMark, draw_twin_runs
+from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView, trend
 from keepstep.tools.local_job import Harm, JobFailed
 
 
 def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
-    """Ten steps of two ranks, one step a second; after `kill_after` rank 1 is played by worker 2."""
+    """Return ten one-second steps of two ranks. After step `kill_after`, worker 2 runs rank 1."""
     found = Reports()
     for step in range(10):
-        struck = kill_after is not None and step > kill_after
+        faulted = kill_after is not None and step > kill_after
         for rank in (0, 1):
-            worker = 2 if struck and rank == 1 else rank
+            worker = 2 if faulted and rank == 1 else rank
             line = Line(
                 rank=rank,
                 step=step,
-                generation=int(struck),
+                generation=int(faulted),
                 worker=worker,
-                time_s=float(step) + (0.25 if struck else 0.0),
+                time_s=float(step) + (0.25 if faulted else 0.0),
                 values={"loss": 3.0 - 0.1 * step},
             )
             found.lines.setdefault(rank, []).append(line)
-            if struck and rank not in found.commits:
+            if faulted and rank not in found.commits:
                 found.commits[rank] = [line]
     for rank in (0, 1):
         found.finals[rank] = Final(rank=rank, step=10, digest=digest, tensors={})
     return found
 
 
-HARM = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
+SENT = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
 INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "steps_recomputed": 1}
 
 
-def test_a_seed_repeats_the_choice_of_rank_and_moment() -> None:
+def test_fault_plan_is_reproducible_by_seed() -> None:
     assert demo.Plan.draw(7, 80) == demo.Plan.draw(7, 80)
     plans = [demo.Plan.draw(seed, 80) for seed in range(200)]
     assert {plan.rank for plan in plans} == set(range(demo.RANKS))
     assert all(80 // 3 <= plan.step < 2 * 80 // 3 and 0 <= plan.fraction < 1 for plan in plans)
 
 
-def test_equal_runs_are_judged_identical_with_the_incidents_costs() -> None:
-    outcome = demo.judge(reports(), reports(kill_after=4), HARM, INCIDENT)
+def test_equal_runs_are_identical_and_report_incident_costs() -> None:
+    outcome = demo.evaluate(reports(), reports(kill_after=4), SENT, INCIDENT)
     assert outcome.as_json() == {
         "identical": True,
         "steps": 10,
@@ -68,17 +68,19 @@ def test_equal_runs_are_judged_identical_with_the_incidents_costs() -> None:
     }
 
 
-def test_another_final_state_is_not_identical() -> None:
-    assert not demo.judge(reports(), reports(kill_after=4, digest="ab"), HARM, INCIDENT).identical
+def test_different_final_state_is_not_identical() -> None:
+    assert not demo.evaluate(reports(), reports(kill_after=4, digest="ab"), SENT, INCIDENT).identical
 
 
 @pytest.mark.parametrize(("digest", "lost", "code"), [("aa", 0, 0), ("ab", 0, 1), ("aa", 1, 1)])
-def test_the_exit_code_is_0_only_when_equal_and_nothing_was_lost(
+def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, digest: str, lost: int, code: int
 ) -> None:
     incident = {**INCIDENT, "steps_lost": lost}
-    monkeypatch.setattr(demo, "run_struck", lambda *_: (reports(kill_after=4, digest=digest), HARM, incident))
-    monkeypatch.setattr(demo, "run_undisturbed", lambda *_: reports())
+    monkeypatch.setattr(
+        demo, "run_with_fault", lambda *_: (reports(kill_after=4, digest=digest), SENT, incident)
+    )
+    monkeypatch.setattr(demo, "run_baseline", lambda *_: reports())
     result = tmp_path / "result.json"
     assert run_command(["demo", "--out", str(tmp_path), "--json", str(result), "--seed", "1"]) == code
     written = json.loads(result.read_text())
@@ -87,24 +89,22 @@ def test_the_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     assert len(list(tmp_path.glob("*/loss.png"))) == 1
 
 
-def test_a_run_too_short_for_a_kill_is_refused_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_too_few_steps_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["demo", "--steps", "3"]) == 2
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_without_a_checkout_it_says_where_the_examples_are(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_example_suggests_reinstalling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keepstep, "__file__", str(tmp_path / "site-packages" / "keepstep" / "__init__.py"))
     with pytest.raises(UsageError, match="reinstall Keepstep"):
         demo.find_example("gpt.py")
 
 
-def test_two_demos_of_one_second_do_not_share_a_folder(tmp_path: Path) -> None:
+def test_demos_in_the_same_second_get_separate_folders(tmp_path: Path) -> None:
     assert demo.new_folder(tmp_path) != demo.new_folder(tmp_path)
 
 
-def test_a_job_may_be_slow_but_not_stand_still(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(demo.time, "monotonic", lambda: now_s)
     words = ["keepstep: running: step 1, generation 0, 1 spare"]
@@ -114,10 +114,10 @@ def test_a_job_may_be_slow_but_not_stand_still(monkeypatch: pytest.MonkeyPatch) 
         spares=dict,
         last_output=lambda: "the last line",
     )
-    watch = demo.Watch(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=10))
+    watch = demo.JobWatcher(cast(Any, job), DemoView(Console(file=io.StringIO()), "", ranks=2, steps=10))
     now_s = 1000.0
     assert watch.poll()
-    now_s += demo.STANDSTILL_S
+    now_s += demo.STALL_TIMEOUT_S
     assert watch.poll()
     now_s += 1.0
     with pytest.raises(JobFailed, match="the last line"):
@@ -125,16 +125,16 @@ def test_a_job_may_be_slow_but_not_stand_still(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_the_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
+def test_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=terminal, width=120, height=40)
-    struck = reports(kill_after=4)
+    faulted = reports(kill_after=4)
     with DemoView(console, "a demo", ranks=2, steps=10) as view:
         view.spares({2: "hot"})
-        view.reported([line for line in struck.lines[1] if line.generation == 0])
-        view.struck(HARM)
+        view.reported([line for line in faulted.lines[1] if line.generation == 0])
+        view.signal_sent(SENT)
         for rank in (0, 1):
-            view.reported(struck.lines[rank])
+            view.reported(faulted.lines[rank])
         view.note("over", "green")
     text = out.getvalue()
     for part in ("a demo", "SIGKILL sent to rank 1: worker 1, pid 4242", "over", "hot"):
@@ -142,20 +142,20 @@ def test_the_view_shows_ranks_spares_and_the_incident(terminal: bool) -> None:
     assert ("taken over from worker 1" in text) is terminal
 
 
-def test_a_trend_goes_from_the_lowest_bar_to_the_highest() -> None:
+def test_trend_spans_lowest_to_highest_bar() -> None:
     assert trend([]) == ""
     assert trend([1.0, 1.0]) == "▁▁"
     assert trend([3.0, 2.0, 1.0])[0] == "█"
     assert trend([3.0, 2.0, 1.0])[-1] == "▁"
 
 
-def test_the_chart_is_a_png_of_some_size(tmp_path: Path) -> None:
+def test_chart_is_a_nonempty_png(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "loss.png"
-    draw_twin_runs(
+    draw_comparison(
         path,
         title="two runs",
-        undisturbed=reports(),
-        struck=reports(kill_after=4),
+        baseline=reports(),
+        faulted=reports(kill_after=4),
         mark=IncidentMark(step=5, rank=1, lasted_s=0.75),
         identical=True,
     )
