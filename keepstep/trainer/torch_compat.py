@@ -16,13 +16,13 @@ import torch
 import torch.distributed as dist
 
 from keepstep.trainer.torch_internals import (
+    COMMIT_BARRIER,
     FSDP_RESET,
-    GATE,
     GROUPS,
+    INSTANCE_ATTRIBUTES,
+    INTERNALS,
     LOADERS,
-    OF_OBJECTS,
     OPTIONAL_FEATURES,
-    PIECES,
     RESET,
     SHARDS,
     SUPPORTED,
@@ -33,34 +33,37 @@ from keepstep.trainer.torch_internals import (
 )
 
 
-def try_out() -> list[Missing]:
-    """Use the pieces in a world of one rank: what a name alone cannot promise."""
+def run_smoke_tests() -> list[Missing]:
+    """Exercise the internals in a world of one rank, to find problems that a lookup by name cannot."""
     uses: dict[str, tuple[str, Callable[[], None]]] = {
-        "a DataLoader whose worker process dies": (LOADERS, _use_loader),  # forks, so ahead of all threads
-        "a ProcessGroup made in Python": (GROUPS, _use_group),
-        "DistributedDataParallel on it": (RESET, _use_ddp),
+        "a DataLoader whose worker process dies": (
+            LOADERS,
+            _use_loader,
+        ),  # forks, so it runs before any thread
+        "a ProcessGroup implemented in Python": (GROUPS, _use_group),
+        "DistributedDataParallel on a Python ProcessGroup": (RESET, _use_ddp),
         "a DeviceMesh and its coordinates": (SHARDS, _use_mesh),
         "fully_shard and its state": (FSDP_RESET, _use_fsdp),
-        "a GradScaler's memory": (GATE, _use_scaler),
-        "a scheduler's mark on its optimizer": (GATE, _use_scheduler),
+        "GradScaler's per-optimizer state": (COMMIT_BARRIER, _use_scaler),
+        "a scheduler's mark on its optimizer": (COMMIT_BARRIER, _use_scheduler),
         "a pipeline schedule's losses": (RESET, _use_pipeline),
     }
     found = []
     for name, (purpose, use) in uses.items():
         try:
             use()
-        except Exception as error:  # whatever another PyTorch raises is the finding
+        except Exception as error:  # an incompatible PyTorch can raise anything
             first = (str(error).splitlines() or [""])[0]
             found.append(Missing(name, purpose, f"does not work: {type(error).__name__}: {first[:200]}"))
     return found
 
 
-def _look_at(kind: str, thing: Any) -> None:
-    """Raises AttributeError, which names the first of its pieces that `thing` lacks."""
-    for name in OF_OBJECTS:
+def _check_attributes(kind: str, instance: Any) -> None:
+    """Raise AttributeError for the first attribute listed for `kind` that `instance` lacks."""
+    for name in INSTANCE_ATTRIBUTES:
         owner, _, attribute = name.rpartition(".")
         if owner == kind:
-            getattr(thing, attribute)
+            getattr(instance, attribute)
 
 
 def _use_loader() -> None:
@@ -68,21 +71,21 @@ def _use_loader() -> None:
 
     numbers: Any = range(6)
     loader = torch.utils.data.DataLoader(numbers, num_workers=1)
-    _look_at("DataLoader", loader)
+    _check_attributes("DataLoader", loader)
     cursor = Cursor(loader)
     served = [int(cursor.next_batch())]
-    _look_at("DataLoaderIter", cursor._iterator)
+    _check_attributes("DataLoaderIter", cursor._iterator)
     for worker in cursor._iterator._workers:
         worker.kill()
         worker.join()
     served += [int(cursor.next_batch()) for _ in numbers[1:]]
     cursor.close()
     if served != list(numbers):
-        raise RuntimeError(f"batches 0 to 5 were served as {served}")
+        raise RuntimeError(f"expected batches 0 to 5, got {served}")
 
 
 def _use_group() -> None:
-    """As `keepstep.trainer.distributed.process_group` does it: torch builds our group, C++ asks it for its rank."""
+    """Check that torch can construct Keepstep's process group and query its rank from C++."""
     from keepstep.trainer.distributed.process_group import BACKEND_NAME, ElasticGroup, register
     from keepstep.trainer.distributed.registry import Groups, Place
 
@@ -93,7 +96,7 @@ def _use_group() -> None:
     total = torch.ones(1)
     dist.all_reduce(total)
     if float(total) != 1.0 or dist.get_rank() != 0 or not registry.members:
-        raise RuntimeError("torch did not use the group that it was given")
+        raise RuntimeError("torch did not use the registered process group")
     _use_gloo()
 
 
@@ -117,14 +120,14 @@ def _use_ddp() -> None:
 
     wrappers.note_new_ones()
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
-    _look_at("Module", model)
-    _look_at("DistributedDataParallel", model)
+    _check_attributes("Module", model)
+    _check_attributes("DistributedDataParallel", model)
     if model not in wrappers.with_built():
-        raise RuntimeError("a new wrapper was not noted")
+        raise RuntimeError("a new DDP wrapper was not detected")
     ddp.hand_over([model])
     model(torch.ones(1, 2)).sum().backward()
     resets.reset([model])
-    _look_at("Join", model.join())
+    _check_attributes("Join", model.join())
 
 
 def _use_mesh() -> None:
@@ -133,7 +136,7 @@ def _use_mesh() -> None:
     from keepstep.trainer.parallel import rerank
 
     mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
-    _look_at("DeviceMesh", mesh)
+    _check_attributes("DeviceMesh", mesh)
     if rerank._layout_of_root(mesh["shard"]).ranks != (0,):
         raise RuntimeError("the ranks of a mesh were not found")
 
@@ -152,23 +155,23 @@ def _use_fsdp() -> None:
         raise RuntimeError("a sharded module was not found")
     resets.reset([model])
     state = model._get_fsdp_state()
-    _look_at("FSDPState", state)
-    _look_at("FSDPParam", legacy_fsdp.parameter_groups(state)[0].fsdp_params[0])
+    _check_attributes("FSDPState", state)
+    _check_attributes("FSDPParam", legacy_fsdp.parameter_groups(state)[0].fsdp_params[0])
     if "shard 0 of 1" not in shard.describe({"weight": model.weight}):
-        raise RuntimeError("where a sharded parameter lies was not found")
+        raise RuntimeError("the shard of a sharded parameter was not identified")
 
 
 def _use_scaler() -> None:
     scaler = torch.amp.GradScaler("cpu")
-    _look_at("GradScaler", scaler)
+    _check_attributes("GradScaler", scaler)
     scaler._per_optimizer_states.clear()
 
 
 def _use_scheduler() -> None:
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    _look_at("Optimizer", optimizer)
-    _look_at("Optimizer.step", optimizer.step)
+    _check_attributes("Optimizer", optimizer)
+    _check_attributes("Optimizer.step", optimizer.step)
 
 
 def _use_pipeline() -> None:
@@ -177,20 +180,20 @@ def _use_pipeline() -> None:
     from keepstep.trainer.parallel.pipelines import LOSSES
 
     if LOSSES not in _PipelineSchedule.__init__.__code__.co_names:
-        raise RuntimeError(f"schedules keep no {LOSSES}")
+        raise RuntimeError(f"pipeline schedules have no attribute {LOSSES}")
 
 
 def main() -> int:
-    """Print what was found, as JSON. Exit code 0 also when pieces are missing."""
+    """Print the results as JSON. The exit code is 0 even if internals are missing."""
     started_s = time.monotonic()
     found = missing()
     used = not found
     if used:
-        found = try_out()
+        found = run_smoke_tests()
     gpus = []
     if torch.cuda.is_available():
         gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
-    answer = {
+    result = {
         "torch": torch.__version__,
         "supported": SUPPORTED,
         "supported_releases": SUPPORTED_RELEASES,
@@ -199,13 +202,13 @@ def main() -> int:
         "gpus": gpus,
         "gloo": dist.is_gloo_available(),
         "nccl": dist.is_nccl_available(),
-        "pieces": PIECES | OF_OBJECTS,
+        "pieces": INTERNALS | INSTANCE_ATTRIBUTES,
         "used": used,
         "missing": [{"name": p.name, "purpose": p.purpose, "detail": p.detail} for p in found],
         "line": explain(found) if found else "",
         "seconds": time.monotonic() - started_s,
     }
-    print(json.dumps(answer))
+    print(json.dumps(result))
     sys.stdout.flush()
     return 0
 

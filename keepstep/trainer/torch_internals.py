@@ -1,8 +1,9 @@
-"""The pieces of PyTorch that protection leans on and PyTorch promises nobody: one list, each checked by name.
+"""The list of PyTorch internals that Keepstep depends on, and checks that they exist.
 
-`missing()` is cheap and done by `keepstep.init`; `torch_compat.try_out()` uses them for real, in a world of one rank
-(`keepstep doctor`, or `python -m keepstep.trainer.torch_compat`). A missing piece disables its feature if that is
-in OPTIONAL_FEATURES, and all protection otherwise. Training always continues: nothing here imports what may be missing.
+`missing()` is a cheap lookup by name that `keepstep.init` runs. `torch_compat.run_smoke_tests()` exercises
+the internals in a world of one rank (`keepstep doctor`, or `python -m keepstep.trainer.torch_compat`). A
+missing internal disables its feature if that is in OPTIONAL_FEATURES, and all protection otherwise. Training
+always continues, so this module imports nothing that may be missing.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14")
 
 
 def release() -> str:
-    """The major and minor version of the installed PyTorch."""
+    """Return the major and minor version of the installed PyTorch."""
     return ".".join(torch.__version__.split(".")[:2])
 
 
@@ -32,13 +33,13 @@ _DIST = "torch.distributed"
 _LOADER = "torch.utils.data"
 
 GROUPS = "elastic process groups"
-FREE = "freeing a blocked rank"
-RESET = "using the model again after a lost step"
-SHARDS = "telling which ranks are twins"
+UNBLOCK = "unblocking a rank stuck in a collective"
+RESET = "reusing the model after an interrupted step"
+SHARDS = "identifying replicas"
 RERANK = "turning a hot spare into another rank"
-GATE = "the gate before optimizer.step()"
-LOADERS = "loader workers that die"
-REDO = "serving a step again"
+COMMIT_BARRIER = "the commit barrier before optimizer.step()"
+LOADERS = "restarting dead DataLoader workers"
+RETRY = "retrying a step"
 FSDP_RESET = "resetting FSDP2 after a lost step"
 NCCL = "replacing NCCL communicators"
 
@@ -49,8 +50,8 @@ OPTIONAL_FEATURES = {
     RERANK: "spares stay warm despite symmetric=True",
 }
 
-# Dotted name -> what for. A name that cannot be reached is missing.
-PIECES: dict[str, str] = {
+# Dotted name -> the feature that needs it. A name that cannot be resolved is missing.
+INTERNALS: dict[str, str] = {
     f"{_DIST}.ProcessGroup": GROUPS,
     f"{_DIST}.ProcessGroup._register_backend": GROUPS,
     f"{_DIST}.ProcessGroup._set_default_backend": GROUPS,
@@ -75,15 +76,15 @@ PIECES: dict[str, str] = {
     "torch._dynamo.trace_rules.add": GROUPS,
     f"{_DIST}.Store": GROUPS,
     f"{_DIST}.PrefixStore": GROUPS,
-    f"{_DIST}.ProcessGroupGloo": FREE,
-    f"{_DIST}.ProcessGroupGloo.create_device": FREE,
-    f"{_DIST}.ProcessGroupGloo._Options": FREE,
-    f"{_DIST}.ProcessGroupGloo._Options._devices": FREE,
-    f"{_DIST}.ProcessGroupGloo._Options._timeout": FREE,
-    f"{_DIST}.ProcessGroupGloo._set_default_timeout": FREE,
-    f"{_DIST}.AllreduceOptions": GATE,
-    "torch.optim.optimizer.register_optimizer_step_pre_hook": GATE,
-    "torch.amp.GradScaler": GATE,
+    f"{_DIST}.ProcessGroupGloo": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo.create_device": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options._devices": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options._timeout": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._set_default_timeout": UNBLOCK,
+    f"{_DIST}.AllreduceOptions": COMMIT_BARRIER,
+    "torch.optim.optimizer.register_optimizer_step_pre_hook": COMMIT_BARRIER,
+    "torch.amp.GradScaler": COMMIT_BARRIER,
     "torch.nn.parallel.DistributedDataParallel._update_process_group": RESET,
     f"{_DIST}.fsdp.FSDPModule": RESET,
     f"{_DIST}.fsdp.FSDPModule._get_fsdp_state": FSDP_RESET,
@@ -105,14 +106,14 @@ PIECES: dict[str, str] = {
     f"{_DIST}.tensor.DTensor._local_tensor": SHARDS,
     f"{_DIST}.tensor.DTensor._spec": SHARDS,
     f"{_DIST}.tensor._dtensor_spec.DTensorSpec": SHARDS,
-    "torch.Tensor._post_accumulate_grad_hooks": GATE,
-    "torch.Tensor._indices": REDO,
-    "torch.Tensor._values": REDO,
-    "torch.Tensor._version": REDO,
-    "torch.Tensor.is_inference": REDO,
-    "torch.nn.modules.batchnorm._NormBase": REDO,
-    "torch.nn.modules.module.register_module_forward_hook": REDO,
-    f"{_LOADER}.DataLoader._index_sampler": REDO,
+    "torch.Tensor._post_accumulate_grad_hooks": COMMIT_BARRIER,
+    "torch.Tensor._indices": RETRY,
+    "torch.Tensor._values": RETRY,
+    "torch.Tensor._version": RETRY,
+    "torch.Tensor.is_inference": RETRY,
+    "torch.nn.modules.batchnorm._NormBase": RETRY,
+    "torch.nn.modules.module.register_module_forward_hook": RETRY,
+    f"{_LOADER}.DataLoader._index_sampler": RETRY,
     f"{_LOADER}.DataLoader._get_iterator": LOADERS,
     f"{_LOADER}._utils.signal_handling._SIGCHLD_handler_set": LOADERS,
     f"{_LOADER}._utils.signal_handling._remove_worker_pids": LOADERS,
@@ -126,9 +127,9 @@ PIECES: dict[str, str] = {
 
 if hasattr(torch.distributed, "ProcessGroupNCCL"):
     for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
-        PIECES[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
+        INTERNALS[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
 
-# What PyTorch 2.11 and 2.12 offer instead.
+# The equivalents in PyTorch 2.11 and 2.12.
 _PREDECESSORS = {
     f"{_DIST}.ProcessGroup.all_gather_single": f"{_DIST}.ProcessGroup._allgather_base",
     f"{_DIST}.ProcessGroup.reduce_scatter_single": f"{_DIST}.ProcessGroup._reduce_scatter_base",
@@ -136,32 +137,33 @@ _PREDECESSORS = {
     f"{_DIST}.fsdp.FSDPModule.reset_iter_state": f"{_FSDP}._fsdp_param_group.FSDPParamGroup.finalize_backward",
 }
 if BEFORE_2_13:
-    PIECES = {_PREDECESSORS.get(name, name): purpose for name, purpose in PIECES.items()}
+    INTERNALS = {_PREDECESSORS.get(name, name): purpose for name, purpose in INTERNALS.items()}
 
-# What only a living object has: no name leads there, `torch_compat.try_out` makes one of each kind and looks.
-OF_OBJECTS: dict[str, str] = {
+# Instance attributes, which cannot be resolved by name. `torch_compat` creates an object of each kind to
+# check them.
+INSTANCE_ATTRIBUTES: dict[str, str] = {
     "DeviceMesh._rank": RERANK,
     "DeviceMesh._layout": RERANK,
     "DeviceMesh._rank_map": RERANK,
     "DeviceMesh._coordinate_on_dim": RERANK,
-    "DistributedDataParallel._comm_hooks": REDO,
+    "DistributedDataParallel._comm_hooks": RETRY,
     "FSDPState._is_root": FSDP_RESET,
     "FSDPParam.unsharded_accumulated_grad": FSDP_RESET,
     "FSDPParam._unsharded_param": FSDP_RESET,
-    "GradScaler._per_optimizer_states": GATE,
-    "Module._buffers": REDO,
+    "GradScaler._per_optimizer_states": COMMIT_BARRIER,
+    "Module._buffers": RETRY,
     "Module._forward_hooks": RESET,
     "Module._forward_hooks_always_called": RESET,
     "Module._forward_hooks_with_kwargs": RESET,
-    "Module._forward_pre_hooks": REDO,
-    "Module._modules": REDO,
-    "Module._non_persistent_buffers_set": REDO,
-    "Join._enable": GATE,
-    "Optimizer._optimizer_step_pre_hooks": GATE,
-    "Optimizer.step._wrapped_by_lr_sched": GATE,
+    "Module._forward_pre_hooks": RETRY,
+    "Module._modules": RETRY,
+    "Module._non_persistent_buffers_set": RETRY,
+    "Join._enable": COMMIT_BARRIER,
+    "Optimizer._optimizer_step_pre_hooks": COMMIT_BARRIER,
+    "Optimizer.step._wrapped_by_lr_sched": COMMIT_BARRIER,
     "DataLoader._iterator": LOADERS,
-    "DataLoaderIter._index_sampler": REDO,
-    "DataLoaderIter._base_seed": REDO,
+    "DataLoaderIter._index_sampler": RETRY,
+    "DataLoaderIter._base_seed": RETRY,
     "DataLoaderIter._send_idx": LOADERS,
     "DataLoaderIter._rcvd_idx": LOADERS,
     "DataLoaderIter._num_workers": LOADERS,
@@ -177,7 +179,7 @@ OF_OBJECTS: dict[str, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """A piece that is not there, or does not do what it should."""
+    """An internal that is missing or does not behave as expected."""
 
     name: str
     purpose: str
@@ -185,46 +187,50 @@ class Missing:
 
 
 def missing() -> list[Missing]:
-    """The pieces of the list that cannot be reached, and those with another signature. Well under 10 ms."""
-    found = [Missing(name, purpose, why) for name, purpose in PIECES.items() if (why := _unreachable(name))]
+    """Return the listed internals that are missing or have a different signature. Takes well under 10 ms."""
+    found = [
+        Missing(name, purpose, why) for name, purpose in INTERNALS.items() if (why := _lookup_error(name))
+    ]
     named = {piece.name for piece in found}
     for name, wanted in (
         (f"{_DIST}.Backend.register_backend", ("extended_api", "devices")),
         (f"{_DIST}.tensor._utils._compute_local_shape_and_global_offset", ("skip_offset",)),
     ):
         if name not in named:
-            known = inspect.signature(_reach(name)).parameters
-            lacks = [word for word in wanted if word not in known]
-            if lacks:
-                found.append(Missing(name, PIECES[name], f"takes no {', '.join(lacks)}"))
+            known = inspect.signature(_resolve(name)).parameters
+            absent = [parameter for parameter in wanted if parameter not in known]
+            if absent:
+                found.append(Missing(name, INTERNALS[name], f"takes no {', '.join(absent)}"))
     return found
 
 
 def unavailable(feature: str) -> str | None:
-    """Why one of OPTIONAL_FEATURES is disabled, or None if it works."""
+    """Return why one of OPTIONAL_FEATURES is disabled, or None if it works."""
     pieces = [piece for piece in missing() if piece.purpose == feature]
     return f"{OPTIONAL_FEATURES[feature]}: {explain(pieces)}" if pieces else None
 
 
 def supports_hot_spares() -> bool:
-    """Whether a spare can change its rank. Prints a notice if not."""
+    """Return whether a spare can change its rank. Print a notice if it cannot."""
     if reason := unavailable(RERANK):
         sys.stderr.write(f"keepstep: {reason}\n")
     return reason is None
 
 
 def explain(pieces: list[Missing]) -> str:
-    """One line: what is missing, what it is for, and which PyTorch to take."""
+    """Return one line that names the missing internal, its purpose and the PyTorch version to install."""
     first = pieces[0]
     more = f", and {len(pieces) - 1} more" if len(pieces) > 1 else ""
-    cure = f"this Keepstep needs PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
+    fix = f"this version of Keepstep requires PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
     if release() in SUPPORTED_RELEASES:
-        cure = f"something changed this PyTorch: install torch=={release()}.* anew"
-    return f"PyTorch {torch.__version__}: {first.name} {first.detail} (for {first.purpose}){more}; {cure}"
+        fix = f"this PyTorch installation appears to be modified: reinstall torch=={release()}.*"
+    return (
+        f"PyTorch {torch.__version__}: {first.name} {first.detail} (needed for {first.purpose}){more}; {fix}"
+    )
 
 
-def _reach(name: str) -> Any:
-    """What a dotted name stands for. Raises AttributeError or ImportError."""
+def _resolve(name: str) -> Any:
+    """Resolve a dotted name. Raises AttributeError or ImportError."""
     parts = name.split(".")
     found: Any = importlib.import_module(parts[0])
     for count, part in enumerate(parts[1:], 2):
@@ -237,9 +243,9 @@ def _reach(name: str) -> Any:
     return found
 
 
-def _unreachable(name: str) -> str:
+def _lookup_error(name: str) -> str:
     try:
-        _reach(name)
+        _resolve(name)
     except (AttributeError, ImportError):
         return "is missing"
     return ""

@@ -1,7 +1,8 @@
-"""Whether the user's step changed its batch in place, and a copy to serve instead.
+"""Detect in-place changes to a batch, and copy batches.
 
-A step that is redone must see the batch as it was served. Walks dicts, lists, tuples, named tuples and
-dataclasses; into other objects and numpy arrays it cannot look, and says so.
+A retried step must see the batch as it was first delivered. Dicts, lists, tuples, named tuples and
+dataclasses are inspected. Other objects and numpy arrays are opaque, so a batch that contains them never
+counts as intact.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from keepstep.trainer.state.tensors import version
 
 
 class Served:
-    """One batch of the step under way. `rng`: the random state that its block starts from.
+    """One batch of the current step.
 
-    `generator_states` pairs each other generator that the fetch may have used with its state afterwards.
+    Attributes:
+        rng: The global random state at the start of the batch's block.
+        generator_states: Each other generator that the fetch may have used, with its state afterwards.
     """
 
     def __init__(
@@ -30,11 +33,11 @@ class Served:
         self.batch = batch
         self.rng = rng
         self.generator_states = generator_states
-        self._leaves = _leaves(batch, [])  # held: a new object may get the id of one that is gone
+        self._leaves = _leaves(batch, [])  # keep references, because IDs of freed objects are reused
         self._versions = _versions(self._leaves)
 
     def is_changed(self) -> bool:
-        """Whether a tensor was changed in place since, or anything replaced, added or removed."""
+        """Return whether a tensor was modified in place, or an item was replaced, added or removed."""
         if self.batch is None:
             return False
         now = _leaves(self.batch, [])
@@ -42,13 +45,13 @@ class Served:
         return not same or _versions(now) != self._versions
 
     def is_intact(self) -> bool:
-        """Whether it is known to be what it was."""
+        """Return whether the batch is known to be unchanged."""
         plain = all(type(leaf) in IMMUTABLE or isinstance(leaf, Tensor) for leaf in self._leaves)
         return plain and not self.is_changed()
 
 
 def _leaves(batch: Any, found: list[Any]) -> list[Any]:
-    """`found` with all that a nested batch holds, keys too, always in the same order."""
+    """Append the leaves and keys of a nested batch to `found` in a fixed order, and return it."""
     if type(batch) in IMMUTABLE or isinstance(batch, Tensor):
         found.append(batch)
     elif isinstance(batch, (list, tuple)):
@@ -68,7 +71,7 @@ def _versions(leaves: list[Any]) -> list[int]:
 
 
 def clone(batch: Any) -> Any:
-    """A copy whose tensors and containers share nothing with `batch`; other leaves are shared."""
+    """Return a copy of the tensors and containers in `batch`. Other leaves are shared."""
     return _mapped(batch, _copy_tensor)
 
 
@@ -95,7 +98,7 @@ def _mapped(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
 
 
 def _rebuilt(container: Any, items: Any) -> Any:
-    """`items` as the container's own class where its constructor allows (a tokenizer's BatchEncoding does)."""
+    """Convert `items` to the container's class if its constructor accepts them, as BatchEncoding's does."""
     try:
         return type(container)(items)
     except TypeError:

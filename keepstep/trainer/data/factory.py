@@ -34,7 +34,10 @@ def cursor_for(session: Session, loader: Any, epochs: int | None) -> DataCursor:
         is_taking_over = session.page.step == 0
         if is_taking_over and session.rank != built_as_rank:
             # The pipeline may still read the old rank's shard. A worker built as this rank will not.
-            session.leave(f"built as rank {built_as_rank}, it cannot become rank {session.rank}: {reason}")
+            session.leave(
+                f"this spare was built as rank {built_as_rank} and cannot become rank {session.rank}: "
+                f"{reason}"
+            )
         session.say(f"This recovery is not bit-exact: {reason}.")
         session.protected.mark_inexact(reason, once=True)
 
@@ -100,7 +103,7 @@ def _check_iterable(loader: Any) -> None:
 
 
 def _check_not_registered(managed: list[Any], registered: Iterable[tuple[str, Any]]) -> None:
-    """A retry would load the registered state into a running iterator, and samples would repeat."""
+    """Reject a registered loader: a retry would load its state into a running iterator and repeat samples."""
     for name, value in registered:
         if any(value is one for one in managed):
             raise UsageError(

@@ -1,7 +1,8 @@
-"""The indices of one epoch: passed on as the loader's sampler makes them, after a skip, and watched.
+"""Wrap a loader's sampler to skip consumed batches and to verify that its order is repeatable.
 
-A running digest (`trail`) tells whether a sampler repeats itself; random draws amid the iteration are
-refused, since they would mix with those of training. Data is never touched here.
+A running digest of the indices (stored as "trail" in the cursor's state) detects a sampler that does not
+repeat its order. Drawing from a global generator during iteration is rejected, because those draws would
+interleave with training's. No samples are loaded here.
 """
 
 from __future__ import annotations
@@ -16,18 +17,18 @@ from keepstep.trainer.data.loader_workers import SeededIndices
 from keepstep.trainer.state import generators
 
 _WATCHED_BATCHES = 8  # how many batches of an epoch are checked for random draws by the sampler
-_TRAIL_MASK = 2**63 - 1
+_DIGEST_MASK = 2**63 - 1
 
 
 class _Indices:
-    """One pass of the loader's own (batch) sampler, which can first skip what was already served."""
+    """One pass over the loader's sampler or batch sampler, optionally skipping consumed batches."""
 
     def __init__(self, source: IndexSource, inner: Iterator[Any], skip: int) -> None:
         self._source = source
         self._inner = inner
         self._skip = skip
         self._drawn = 0
-        self._trail = 0
+        self._digest = 0
 
     def __iter__(self) -> _Indices:
         return self
@@ -35,62 +36,63 @@ class _Indices:
     def __next__(self) -> Any:
         self.prime()
         if self._source.last_allowed is not None and self._drawn > self._source.last_allowed:
-            raise StopIteration  # PyTorch's prefetch takes it for "nothing now" and asks again later
+            raise StopIteration  # PyTorch's prefetcher treats this as temporary and asks again later
         indices = self._next_inner()
-        self._source.trails.append(self._trail)
-        return self._source.dressed(indices, self._drawn - 1)
+        self._source.digests.append(self._digest)
+        return self._source.with_seed(indices, self._drawn - 1)
 
     def prime(self) -> None:
-        """Make the skip now (idempotent). Raises UsageError when the sampler ends before it."""
+        """Skip the consumed batches now. Idempotent. Raises UsageError if the sampler ends too early."""
         skip, self._skip = self._skip, 0
         for done in range(skip):
             try:
                 self._next_inner()
             except StopIteration:
                 raise UsageError(
-                    f"the sampler ended after {done} batches, but {skip} of this epoch were already served: "
-                    "dataset and sampler must be the same in every process"
+                    f"The sampler ended after {done} batches, but {skip} batches of this epoch were "
+                    "already consumed. Use the same dataset and sampler in every process."
                 ) from None
         if skip:
-            self._source.check_trail(self._trail)
+            self._source.check_digest(self._digest)
 
     def _next_inner(self) -> Any:
         watched = self._drawn > 0 and self._source.still_watched(self._drawn)
         before = generators.capture() if watched else b""
         indices = next(self._inner)
         self._drawn += 1
-        self._trail = _extended(self._trail, indices)
+        self._digest = _extend_digest(self._digest, indices)
         if watched and generators.capture() != before:
             raise UsageError(
-                f"sampler {self._source.name} draws from the global random generator while it is "
-                "iterated, mixed with the draws of training, so its order cannot be repeated after a failure: "
-                "draw once at the start of its __iter__, or give it a torch.Generator of its own"
+                f"Sampler {self._source.name} draws from the global random generator during iteration. "
+                "Its draws interleave with those of training, so its order cannot be repeated after a "
+                "failure. Draw once at the start of __iter__, or give the sampler its own "
+                "torch.Generator."
             )
         return indices
 
 
 class IndexSource:
-    """Stands in for the loader's (batch) sampler. `trails` holds one digest per batch not yet served."""
+    """Replaces the loader's sampler or batch sampler. `digests` has one entry per batch not yet delivered."""
 
     def __init__(self, sampler: Any, name: str) -> None:
         self.sampler = sampler
         self.name = name  # for messages: the innermost sampler, which decides the order
         self.current: _Indices | None = None
         self.skip = 0
-        self.expected_trail: int | None = None
-        self.idle_iters = 0  # calls of iter() that the undisturbed run did not make
+        self.expected_digest: int | None = None
+        self.idle_iters = 0  # calls of iter() to ignore, because a failure-free run does not make them
         self.fixed_seed: int | None = None
-        self.seed: int | None = None  # of the batches' tags; None: no worker processes, no tags
+        self.seed: int | None = None  # attached to each batch's indices; None without worker processes
         self.epoch = 0
-        self.trails: collections.deque[int] = collections.deque()
-        self.last_allowed: int | None = None  # no index beyond this batch is handed out yet
+        self.digests: collections.deque[int] = collections.deque()
+        self.last_allowed: int | None = None  # hold back the indices of later batches
         self._watch_until = _WATCHED_BATCHES
 
     def __iter__(self) -> Iterator[Any]:
         if self.idle_iters:
             self.idle_iters -= 1
             return iter(())
-        self.trails.clear()
+        self.digests.clear()
         self.current = _Indices(self, iter(self.sampler), self.skip)
         return self.current
 
@@ -103,24 +105,25 @@ class IndexSource:
             return False
         return True
 
-    def seed_drawn(self, seed: int) -> None:
+    def set_base_seed(self, seed: int) -> None:
         self.seed = seed if self.fixed_seed is None else self.fixed_seed
 
-    def dressed(self, indices: Any, batch: int) -> Any:
+    def with_seed(self, indices: Any, batch: int) -> Any:
         return indices if self.seed is None else SeededIndices(self.seed, self.epoch, batch, indices)
 
-    def check_trail(self, trail: int) -> None:
-        if self.expected_trail is not None and trail != self.expected_trail:
+    def check_digest(self, digest: int) -> None:
+        if self.expected_digest is not None and digest != self.expected_digest:
             raise UsageError(
-                f"sampler {self.name} did not repeat its order of epoch {self.epoch} after a failure: "
-                "it must depend on nothing but its arguments, set_epoch() and random generators that are seeded alike"
+                f"Sampler {self.name} did not repeat its order of epoch {self.epoch} after a failure. "
+                "Its order must depend only on its arguments, set_epoch() and identically seeded "
+                "random generators."
             )
 
 
-def _extended(trail: int, indices: Any) -> int:
-    """A running digest of the indices served in this epoch; ints hash alike in every process."""
+def _extend_digest(digest: int, indices: Any) -> int:
+    """Extend the epoch's running digest by one batch. Hashes of ints are the same in every process."""
     if type(indices) is list and indices and type(indices[0]) is int:
-        return hash((trail, tuple(indices))) & _TRAIL_MASK
+        return hash((digest, tuple(indices))) & _DIGEST_MASK
     if type(indices) is int:
-        return hash((trail, indices)) & _TRAIL_MASK
-    return hash((trail, zlib.crc32(repr(indices).encode()))) & _TRAIL_MASK
+        return hash((digest, indices)) & _DIGEST_MASK
+    return hash((digest, zlib.crc32(repr(indices).encode()))) & _DIGEST_MASK

@@ -1,9 +1,8 @@
-"""Loader worker processes: their death is noticed by whoever waits for their data, nowhere else.
+"""Detect the death of DataLoader worker processes, and seed the workers per batch.
 
-PyTorch's SIGCHLD handler raises in the main thread, wherever the user's code then stands: in
-backward, in the optimizer. Here the handler only counts; the one place where it raises is the read
-that would otherwise wait for the dead. Batches travel with their seed, so that augmentation in a
-worker process can be repeated by any other one.
+PyTorch's SIGCHLD handler raises at an arbitrary point in the main thread, such as in backward or in the
+optimizer. The handler here only counts signals, and raises only during a read that would otherwise block on a
+dead worker. Each batch's indices carry a seed, so that any worker process can repeat the augmentation.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 _PINNED_POLL_S = 0.05  # a pinning thread's queue has no file descriptor to wait on
 _JOIN_S = 1.0
-_DEATH_GRACE_S = 5.0  # from a broken read to the end of the process that broke it, on a busy machine
+_DEATH_GRACE_S = 5.0  # how long to wait for a worker to exit after a failed read, on a busy machine
 
 
-class LoaderWorkerDeath(RuntimeError):  # noqa: N818 - an event, told as an exception
-    """A loader worker ended by itself; the message is the one that PyTorch would have raised."""
+class LoaderWorkerDeath(RuntimeError):  # noqa: N818  # describes an event
+    """A DataLoader worker exited unexpectedly. The message is the same as PyTorch's."""
 
 
-class _Watch:
-    """What the SIGCHLD handler knows: how many children ended, and who waits for data right now."""
+class _SigchldState:
+    """State of the SIGCHLD handler: the number of child exits, and the iterator that is currently reading."""
 
     def __init__(self) -> None:
         self.children_ended = 0
@@ -42,14 +41,15 @@ class _Watch:
         self.installed = False
 
 
-_watch = _Watch()
+_sigchld = _SigchldState()
 
 
 def keep_belongings(sockets: str, page: str) -> None:
-    """Where this process and those that it starts put the sockets over which tensors travel, and what semaphores are called.
+    """Set the socket directory and the semaphore prefix that multiprocessing uses here and in child
+    processes.
 
-    Each makes a folder of its own otherwise, and names by chance, which one that is killed leaves behind for ever. The
-    agent removes what is named after its pages (`keepstep.agent.workers.cleanup`).
+    By default each process uses its own directory and random names, which leak when it is killed. The agent
+    removes those named after its shared-memory segments (see `keepstep.agent.workers.cleanup`).
     """
     settings = getattr(multiprocessing.process.current_process(), "_config", None)
     if settings is not None:
@@ -58,38 +58,38 @@ def keep_belongings(sockets: str, page: str) -> None:
 
 
 def children_ended() -> int:
-    """How many SIGCHLDs came so far: compare with an earlier value to see whether to look closer."""
-    return _watch.children_ended
+    """Return the number of SIGCHLD signals so far. A change means that a worker may have died."""
+    return _sigchld.children_ended
 
 
-def take_over_sigchld() -> None:
-    """Replace PyTorch's SIGCHLD handler, and keep it from being set later; other handlers still run.
+def install_sigchld_handler() -> None:
+    """Replace PyTorch's SIGCHLD handler and prevent it from being installed later. Other handlers still run.
 
-    Does nothing outside the main thread (PyTorch's own does not either).
+    Like PyTorch, do nothing outside the main thread.
     """
     if threading.current_thread() is not threading.main_thread():
         return
     current = signal.getsignal(signal.SIGCHLD)
-    if _watch.installed and getattr(current, "_keepstep", False):
+    if _sigchld.installed and getattr(current, "_keepstep", False):
         return
-    previous = _beneath_torch(current)
+    previous = _unwrap_torch_handler(current)
 
     def count_child(signum: int, frame: Any) -> None:
-        _watch.children_ended += 1
+        _sigchld.children_ended += 1
         if callable(previous):
             previous(signum, frame)
-        iterator = _watch.receiving
+        iterator = _sigchld.receiving
         if iterator is not None:
             iterator.raise_if_dead()
 
     count_child._keepstep = True  # type: ignore[attr-defined]
     signal.signal(signal.SIGCHLD, count_child)
     _utils.signal_handling._SIGCHLD_handler_set = True
-    _watch.installed = True
+    _sigchld.installed = True
 
 
-def _beneath_torch(handler: Any) -> Any:
-    """The handler that PyTorch's own wraps, or `handler` itself when it is not PyTorch's."""
+def _unwrap_torch_handler(handler: Any) -> Any:
+    """Return the handler that PyTorch's handler wraps, or `handler` itself if it is not PyTorch's."""
     if getattr(handler, "__module__", None) != _utils.signal_handling.__name__:
         return handler
     for cell in getattr(handler, "__closure__", None) or ():
@@ -98,7 +98,7 @@ def _beneath_torch(handler: Any) -> Any:
 
 
 class SeededIndices:
-    """The indices of one batch on their way to a worker: unpickling them there seeds its generators."""
+    """The indices of one batch. Unpickling them in a worker seeds that worker's generators."""
 
     __slots__ = ("batch", "epoch", "indices", "seed")
 
@@ -110,7 +110,7 @@ class SeededIndices:
 
 
 def _seed_and_unwrap(seed: int, epoch: int, batch: int, indices: Any) -> Any:
-    """Runs in the worker, right before the fetch of these indices."""
+    """Seed the generators and return `indices`. Runs in the worker just before it loads the batch."""
     mixed = hash((seed, epoch, batch)) & (2**63 - 1)  # hashes of ints are the same in every process
     torch.default_generator.manual_seed(mixed)
     random.seed(mixed)
@@ -121,10 +121,10 @@ def _seed_and_unwrap(seed: int, epoch: int, batch: int, indices: Any) -> Any:
 
 
 class WatchedIterator(_MultiProcessingDataLoaderIter):
-    """PyTorch's iterator over worker processes; raises LoaderWorkerDeath as soon as one is gone."""
+    """PyTorch's multi-process iterator, extended to raise LoaderWorkerDeath as soon as a worker dies."""
 
     def raise_if_dead(self) -> None:
-        """Raises LoaderWorkerDeath when a worker of this iterator is gone."""
+        """Raise LoaderWorkerDeath if a worker of this iterator has exited."""
         if self._shutdown:
             return
         dead = [str(worker.pid) for worker in self._workers if not worker.is_alive()]
@@ -132,8 +132,8 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
             raise LoaderWorkerDeath(f"DataLoader worker (pid(s) {', '.join(dead)}) exited unexpectedly")
 
     def _reset(self, loader: Any, first_iter: bool = False) -> None:
-        """PyTorch prefetches in here: the index source learns the seed of the batches' tags before."""
-        self._index_sampler.seed_drawn(self._base_seed)
+        """Pass the base seed to the index source first, because PyTorch starts prefetching in this method."""
+        self._index_sampler.set_base_seed(self._base_seed)
         super()._reset(loader, first_iter)
 
     def _try_get_data(self, timeout: float = _utils.MP_STATUS_CHECK_INTERVAL) -> Any:
@@ -149,17 +149,17 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         if not ready:
             return False, None
         try:
-            with self._told_of_deaths():
+            with self._raising_on_worker_death():
                 return super()._try_get_data(timeout)
         except (RuntimeError, OSError, EOFError):
-            # What a dead worker sent cannot be opened any more, and its end may be seen a moment later;
-            # PyTorch also replaces an exception raised inside its read by one of its own.
-            self._join_the_dying(multiprocessing.connection.wait(sources[1:], _DEATH_GRACE_S))
+            # Data from a dead worker cannot be opened, and its exit may become visible slightly later.
+            # PyTorch also replaces an exception raised during its read with its own.
+            self._join_exiting_workers(multiprocessing.connection.wait(sources[1:], _DEATH_GRACE_S))
             self.raise_if_dead()
             raise
 
-    def _join_the_dying(self, sentinels: list[Any]) -> None:
-        """A process closes its files a moment before it can be waited for: until then it seems alive."""
+    def _join_exiting_workers(self, sentinels: list[Any]) -> None:
+        """Join exiting workers. A process closes its files shortly before `is_alive` becomes false."""
         for worker in self._workers:
             if worker.sentinel in sentinels:
                 worker.join(timeout=_DEATH_GRACE_S)
@@ -173,20 +173,22 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
             self.raise_if_dead()
 
     @contextlib.contextmanager
-    def _told_of_deaths(self) -> Iterator[None]:
-        """A worker killed in mid-write leaves half a message: only an exception ends that read."""
+    def _raising_on_worker_death(self) -> Iterator[None]:
+        """Let the SIGCHLD handler raise. Only an exception ends the read of a killed worker's partial
+        message.
+        """
         if threading.current_thread() is not threading.main_thread():
             yield
             return
-        _watch.receiving = self
+        _sigchld.receiving = self
         try:
             self.raise_if_dead()
             yield
         finally:
-            _watch.receiving = None
+            _sigchld.receiving = None
 
     def discard(self) -> None:
-        """End the workers at once. PyTorch's own shutdown may wait for the lock of a dead one."""
+        """Kill the workers. PyTorch's own shutdown can block on a lock held by a dead worker."""
         if self._shutdown:
             return
         self._shutdown = True
@@ -199,7 +201,7 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         for worker in self._workers:
             worker.join(timeout=_JOIN_S)
         queues = list(self._index_queues)
-        if not hasattr(self, "_pin_memory_thread"):  # else that thread may still read it, for 5 s at most
+        if not hasattr(self, "_pin_memory_thread"):  # that thread may read the queue for up to 5 s more
             queues.append(self._worker_result_queue)
         for queue in queues:
             queue.cancel_join_thread()

@@ -1,8 +1,8 @@
-"""A cursor over a DataLoader that another process can take over in mid-epoch.
+"""A cursor over a map-style DataLoader that another process can resume in the middle of an epoch.
 
-It serves what `for batch in loader` would, epoch after epoch, and can stand at any batch again: the
-samplers run from the epoch's start with the random state of that moment, skipping indices, not data.
-It does not know steps, ranks' records or who restores the current random state: the session does.
+It yields the same batches as `for batch in loader`, epoch after epoch. To resume, it reruns the samplers with
+the random state from the start of the epoch and skips indices without loading their data. The caller is
+responsible for saving the position and for restoring the current random state.
 """
 
 from __future__ import annotations
@@ -22,19 +22,22 @@ from keepstep.trainer.data.loader_workers import (
     LoaderWorkerDeath,
     WatchedIterator,
     children_ended,
-    take_over_sigchld,
+    install_sigchld_handler,
 )
-from keepstep.trainer.data.samplers import NO_BATCH, lone_sampler_warning, own_generators, sampler_chain
+from keepstep.trainer.data.samplers import NO_BATCH, own_generators, sampler_chain, unsharded_warning
 from keepstep.trainer.state import generators
 
-MAX_REBUILDS = 3  # of one batch, after deaths of loader workers
+MAX_REBUILDS = 3  # per batch, after DataLoader workers die
 
 
 class Cursor(DataCursor):
-    """Serves the batches of `epochs` passes over a map-style DataLoader (None: without end).
+    """Iterates over a map-style DataLoader for `epochs` epochs (None: no limit).
 
-    `on_worker_death` is told in one sentence when a loader worker died and was replaced.
-    Raises UsageError for data that cannot be served again by another process.
+    Args:
+        on_worker_death: Receives a message when a DataLoader worker dies and is restarted.
+
+    Raises:
+        UsageError: If another process could not repeat the data.
     """
 
     def __init__(
@@ -53,24 +56,26 @@ class Cursor(DataCursor):
         self._on_worker_death = on_worker_death or (lambda text: None)
         self._set_epoch = set_epoch or epoch_setter(loader)
         self._samplers = sampler_chain(loader)
-        _refuse_one_shot(self._samplers)
+        _check_reiterable(self._samplers)
         self._generators = with_pipeline_generators(own_generators(loader, self._samplers), loader)
         self.generators = self._generators
         self._initial = generators.capture_each(self._generators)
         self._source = IndexSource(loader._index_sampler, type((self._samplers or [loader])[-1]).__name__)
-        self._view = self._made_view()
+        self._view = self._make_view()
         self._iterator: Any = None
-        self._started = False  # the iterator of `epoch` was made (its random draws have happened)
+        self._started = False  # the iterator of `epoch` exists and has made its random draws
         self._origin = b""  # random state at the epoch's start, before iter()
-        self._trail = 0
+        self._digest = 0
         self._seed: int | None = None
-        self._seed_is_older = False  # persistent workers: no seed was drawn at this epoch's start
+        self._reuses_seed = False  # persistent workers: no seed was drawn at this epoch's start
         self._deaths_seen = children_ended()
 
-    # ---- serving --------------------------------------------------------------------------------
+    # ---- iterating ------------------------------------------------------------------------------
 
     def next_batch(self) -> Any:
-        """The next batch. Raises StopIteration after the last epoch; waits as long as the loader does."""
+        """Return the next batch, blocking as long as the loader does. Raises StopIteration after the last
+        epoch.
+        """
         rebuilds = 0
         while True:
             try:
@@ -88,12 +93,14 @@ class Cursor(DataCursor):
                     self.close()
                     self._source.last_allowed = None
                     raise
-                self._on_worker_death(f"{death}; its batches are loaded again, from batch {self.batch} on")
+                self._on_worker_death(
+                    f"{death}; restarting the workers and reloading from batch {self.batch}"
+                )
                 self._rebuild_in_place()
                 continue
             if rebuilds:
                 self._prefetch_again()
-            self._trail = self._source.trails.popleft()
+            self._digest = self._source.digests.popleft()
             self.batch += 1
             self.batches_served += 1
             return batch
@@ -112,10 +119,10 @@ class Cursor(DataCursor):
             raise StopIteration
         self._set_epoch(self.epoch)
         self._origin = generators.capture(self._generators)
-        self._trail = 0
+        self._digest = 0
         self._source.skip = 0
-        self._source.expected_trail = None
-        self._seed_is_older = self._view.persistent_workers and self._seed is not None
+        self._source.expected_digest = None
+        self._reuses_seed = self._view.persistent_workers and self._seed is not None
         self._make_iterator()
         self._started = True
 
@@ -128,39 +135,44 @@ class Cursor(DataCursor):
         if self._view._iterator is None:
             self._iterator = None
 
-    # ---- standing somewhere again ---------------------------------------------------------------
+    # ---- restoring ------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Where the cursor stands: ints, bools and bytes; under 10 us without generators of the loader's own."""
+        """Return the position as ints, bools and bytes. Takes under 10 us if the loader has no generators."""
         return {
             "epoch": self.epoch,
             "batch": self.batch,
             "served": self.batches_served,
             "started": self._started,
             "seed": self._seed,
-            "seed_is_older": self._seed_is_older,
-            "trail": self._trail,
+            "seed_is_older": self._reuses_seed,
+            "trail": self._digest,
             "origin": self._origin,
             "generators": generators.capture_each(self._generators),
         }
 
     def restore(self, state: Mapping[str, Any], *, verify: bool = True) -> None:
-        """Stand where `state` was taken, without loading what was served before.
+        """Move to the position in `state` without loading the earlier batches.
 
-        Leaves the global random state at the sampler's: restore the current one afterwards.
-        `verify=False` accepts the state of another rank (when no record of the own one exists).
-        Raises UsageError when the samplers do not repeat their order.
+        This overwrites the global random state, so the caller must restore it afterwards.
+
+        Args:
+            verify: False to accept another rank's state, when this rank has no state record.
+
+        Raises:
+            UsageError: If the samplers do not repeat their order.
         """
         self.close()
         self.epoch, self.batch = state["epoch"], state["batch"]
         self.batches_served = state["served"]
         self._origin = state["origin"]
-        self._seed, self._seed_is_older = state["seed"], state["seed_is_older"]
-        self._trail = state["trail"]
+        self._seed, self._reuses_seed = state["seed"], state["seed_is_older"]
+        self._digest = state["trail"]
         self._started = state["started"]
         if self._started:
             self._rebuild(verify)
-        # Others may draw from the loader's generators too: what they hold now is not only the samplers' doing.
+        # Code other than the samplers may also draw from these generators, so rerunning the samplers is not
+        # enough.
         generators.restore_each(state["generators"], self._generators)
 
     def reread(self, state: Mapping[str, Any], count: int) -> Iterator[list[Any]]:
@@ -170,19 +182,19 @@ class Cursor(DataCursor):
         yield [self._fetch() for _ in range(count)]
 
     def restart(self) -> None:
-        """Begin anew, as if nothing had been served (after a rehearsal); leaves global random state alone."""
+        """Move to the start of the first epoch, as after a warm-up. The global random state is unchanged."""
         self.close()
-        self.epoch = self.batch = self.batches_served = self._trail = 0
+        self.epoch = self.batch = self.batches_served = self._digest = 0
         self._seed, self._origin = None, b""
         generators.restore_each(self._initial, self._generators)
 
     def warnings(self, world_size: int) -> tuple[str, ...]:
-        """What looks wrong but is allowed, one sentence each."""
-        text = lone_sampler_warning(self._samplers, world_size)
+        """Return warnings about a loader configuration that is allowed but probably unintended."""
+        text = unsharded_warning(self._samplers, world_size)
         return (text,) if text else ()
 
     def close(self) -> None:
-        """End the loader's workers at once; idempotent. The next use begins with new ones."""
+        """Kill the loader's workers. Idempotent. The next use starts new ones."""
         if isinstance(self._iterator, WatchedIterator):
             self._iterator.discard()
         self._iterator = None
@@ -190,22 +202,22 @@ class Cursor(DataCursor):
         self._started = False
 
     def _rebuild(self, verify: bool) -> None:
-        """Make the iterator of the current epoch anew, `batch` batches in. Changes all random states."""
+        """Recreate the current epoch's iterator and skip `batch` batches. Overwrites all random state."""
         self._set_epoch(self.epoch)
         generators.restore(self._origin, self._generators)
         self._source.skip = self.batch
-        self._source.expected_trail = self._trail if verify else None
+        self._source.expected_digest = self._digest if verify else None
         self._make_iterator()
         if self._source.current is not None:
-            self._source.current.prime()  # without worker processes nothing else asks before the next fetch
+            self._source.current.prime()  # without workers, it would not run until the next fetch
         self._source.skip = 0
         self._started = True
 
     def _rebuild_in_place(self) -> None:
-        """Rebuild in the middle of a step; what the epoch's start draws is drawn only there."""
+        """Recreate the iterator during a step, without applying the epoch's initial random draws twice."""
         started, current = self._started, generators.capture(self._generators)
         self.close()
-        # One batch at a time, so that a sample that kills its worker is charged to its own batch.
+        # Load one batch at a time, so that a sample that kills its worker counts against its own batch.
         self._source.last_allowed = self.batch
         self._rebuild(verify=True)
         if started:
@@ -219,19 +231,19 @@ class Cursor(DataCursor):
             iterator._try_put_index()
 
     def _make_iterator(self) -> None:
-        """One `iter(loader)`, with exactly the random draws that the undisturbed run made at this point."""
+        """Call `iter(loader)` with exactly the random draws that a failure-free run makes at this point."""
         view, source = self._view, self._source
         source.current = None
         source.epoch = self.epoch
         if view.num_workers == 0:
             self._iterator = iter(view)
             return
-        take_over_sigchld()
+        install_sigchld_handler()
         self._deaths_seen = children_ended()
         generator = view.generator
-        if self._seed_is_older and view._iterator is None:
-            # Persistent workers were started in an earlier epoch, and their seed drawn there; and
-            # PyTorch asks the sampler twice when it starts them, once when it keeps them.
+        if self._reuses_seed and view._iterator is None:
+            # In a failure-free run, persistent workers were started and seeded in an earlier epoch. PyTorch
+            # also iterates the sampler twice when it starts workers, but only once when it reuses them.
             source.idle_iters = 1
             view.generator = torch.Generator()
         source.fixed_seed = self._seed if view.persistent_workers else None
@@ -241,8 +253,10 @@ class Cursor(DataCursor):
             view.generator = generator
         self._seed = source.seed
 
-    def _made_view(self) -> Any:
-        """The user's loader with our index source: it shares everything else, and the user's stays as it is."""
+    def _make_view(self) -> Any:
+        """Return a shallow copy of the user's loader that uses the index source. The original is not
+        modified.
+        """
         view = copy.copy(self.loader)
         name = "batch_sampler" if self.loader.batch_sampler is not None else "sampler"
         view.__dict__[name] = self._source
@@ -252,10 +266,10 @@ class Cursor(DataCursor):
         return view
 
 
-def _refuse_one_shot(samplers: list[Any]) -> None:
+def _check_reiterable(samplers: list[Any]) -> None:
     for sampler in samplers:
         if hasattr(sampler, "__next__"):
             raise UsageError(
-                f"the loader's sampler is a {type(sampler).__name__}, which can be read only once: "
-                "pass an object whose __iter__ starts anew"
+                f"The DataLoader's sampler is a {type(sampler).__name__}, which can be read only once. "
+                "Pass an object whose __iter__ starts from the beginning."
             )

@@ -1,6 +1,6 @@
-"""What samplers have in common under the names people give it: parts, epochs, ranks, generators.
+"""Inspect and update samplers: nested samplers, epochs, ranks and random generators.
 
-Duck typing on purpose: many projects write their own DistributedSampler with the same attributes.
+This uses duck typing, because many projects write their own DistributedSampler with the same attributes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler
 from keepstep.errors import UsageError
 from keepstep.trainer.state.generators import is_generator
 
-NO_BATCH = "the data loader yields no batch at all: is the dataset empty, or drop_last too strict?"
+NO_BATCH = (
+    "The data loader yields no batches. Check whether the dataset is empty or drop_last=True drops the "
+    "only batch."
+)
 _PART_NAMES = ("batch_sampler", "sampler", "_sampler", "base_sampler", "data_source")
 # Library classes that store the rank, by module.
 _RANK_HOLDERS = {
@@ -25,7 +28,7 @@ _RANK_HOLDERS = {
 
 
 def sampler_chain(loader: Any) -> list[Any]:
-    """Batch sampler, sampler and the samplers they wrap, outermost first, each once."""
+    """Return the loader's batch sampler, its sampler and the samplers that they wrap, outermost first."""
     found: list[Any] = []
     queue = [loader.batch_sampler, loader.sampler]
     while queue:
@@ -40,7 +43,7 @@ def sampler_chain(loader: Any) -> list[Any]:
 
 
 def own_generators(loader: Any, samplers: Sequence[Any]) -> list[Any]:
-    """Random generators that the loader or its samplers hold as attributes, each once."""
+    """Return the distinct random generators that are attributes of the loader or its samplers."""
     found: list[Any] = []
     for owner in (loader, *samplers):
         for value in getattr(owner, "__dict__", {}).values():
@@ -57,15 +60,15 @@ def set_epoch(samplers: Sequence[Any], epoch: int) -> None:
 
 
 def shards_by_rank(sampler: Any) -> bool:
-    """True when the sampler serves one rank's share."""
-    return type(getattr(sampler, _rank_attribute(sampler), None)) is int and _shares(sampler) is not None
+    """Return whether `sampler` selects one rank's shard of the data."""
+    return type(getattr(sampler, _rank_attribute(sampler), None)) is int and _num_shards(sampler) is not None
 
 
 def _rank_attribute(sampler: Any) -> str:
     return "process_index" if "process_index" in getattr(sampler, "__dict__", ()) else "rank"
 
 
-def _shares(sampler: Any) -> int | None:
+def _num_shards(sampler: Any) -> int | None:
     for name in ("num_replicas", "world_size", "num_processes"):
         if type(value := getattr(sampler, name, None)) is int:
             return value
@@ -83,7 +86,7 @@ def sharding_samplers(objects: Iterable[Any]) -> list[Any]:
     # Accelerate keeps this state in the class, even while no instance exists.
     found = [kind() for kind in holders if kind.__name__ == "PartialState" and kind._shared_state]
     for one in objects:
-        if issubclass(type(one), DataLoader):  # `type`, since isinstance wakes up lazy modules and proxies
+        if issubclass(type(one), DataLoader):  # `type`, since isinstance triggers lazy modules and proxies
             found += sampler_chain(one)
         elif issubclass(type(one), Sampler):
             found.append(one)
@@ -96,41 +99,48 @@ def sharding_samplers(objects: Iterable[Any]) -> list[Any]:
 def set_sampler_rank(
     samplers: Iterable[Any], old: int, new: int, world: int, *, hooked: bool = False
 ) -> None:
-    """Give each of these sharding samplers the share of rank `new`.
+    """Switch each sampler from the data shard of rank `old` to that of rank `new`.
 
-    Raises UsageError when that cannot be told from the share of rank `old`, unless a hook of the script follows.
+    Raises:
+        UsageError: If the new shard cannot be inferred, unless `hooked` indicates that a user hook will set
+            it.
     """
     for sampler in samplers:
         try:
-            setattr(sampler, _rank_attribute(sampler), _share_of(sampler, old, new, world))
+            setattr(sampler, _rank_attribute(sampler), _infer_shard(sampler, old, new, world))
         except UsageError:
             if not hooked:
                 raise
 
 
-def _share_of(sampler: Any, old: int, new: int, world: int) -> int:
-    """Ranks of one data-parallel share are either neighbours or a stride apart."""
-    share, shares = getattr(sampler, _rank_attribute(sampler)), _shares(sampler) or 1
-    guesses = set()
-    if shares <= world and world % shares == 0:
-        if old // (world // shares) == share:
-            guesses.add(new // (world // shares))
-        if old % shares == share:
-            guesses.add(new % shares)
-    if len(guesses) != 1:
+def _infer_shard(sampler: Any, old: int, new: int, world: int) -> int:
+    """Infer the data shard of rank `new`. Ranks that share a shard are either consecutive or strided."""
+    shard, num_shards = getattr(sampler, _rank_attribute(sampler)), _num_shards(sampler) or 1
+    candidates = set()
+    if num_shards <= world and world % num_shards == 0:
+        if old // (world // num_shards) == shard:
+            candidates.add(new // (world // num_shards))
+        if old % num_shards == shard:
+            candidates.add(new % num_shards)
+    if len(candidates) != 1:
         raise UsageError(
-            f"{type(sampler).__name__} serves share {share} of {shares} at rank {old} of {world}; which one rank "
-            f"{new} needs cannot be told: set it in the function given to init(on_rank_change=...)"
+            f"cannot infer the data shard of rank {new}: {type(sampler).__name__} uses shard {shard} "
+            f"of {num_shards} on rank {old} of {world}. Set the sampler's rank in the function passed to "
+            "init(on_rank_change=...)."
         )
-    return int(guesses.pop())
+    return int(candidates.pop())
 
 
-def lone_sampler_warning(samplers: Sequence[Any], world_size: int) -> str | None:
-    """One sentence when several ranks would be served the same data."""
+def unsharded_warning(samplers: Sequence[Any], world_size: int) -> str | None:
+    """Return a warning if several ranks would read the same data."""
     if world_size < 2 or any(shards_by_rank(sampler) for sampler in samplers):
         return None
-    order = "in an order of its own" if any(isinstance(part, RandomSampler) for part in samplers) else "alike"
+    order = (
+        "each in its own order"
+        if any(isinstance(part, RandomSampler) for part in samplers)
+        else "in the same order"
+    )
     return (
-        f"the data loader does not shard by rank: every one of the {world_size} ranks goes through all samples, "
-        f"{order}; use torch.utils.data.DistributedSampler unless that is meant"
+        f"the data loader does not shard by rank, so all {world_size} ranks read every sample, "
+        f"{order}. Use torch.utils.data.DistributedSampler unless this is intended."
     )

@@ -63,7 +63,7 @@ class Source:
             )
         # StatefulDataLoader.state_dict() creates the first iterator early, and Accelerate always calls it.
         self._started_early = self._is_torchdata and loader._initial_iter_for_state_dict
-        self._checkpoint = None  # what the script loaded into a StatefulDataLoader
+        self._checkpoint = None  # the state that the script loaded into a StatefulDataLoader
         if self._is_torchdata:
             self._checkpoint = loader.state_dict() if self._started_early else loader.next_iter_state
         self._initial = {
@@ -134,7 +134,7 @@ class Source:
         return None if self.replay_reason else self._save(self._holder)
 
     def epoch_state(self, epoch: int) -> dict[str, Any]:
-        """Return what the source carries into `epoch`. Call it before `open`."""
+        """Return the state that the source carries into `epoch`. Call before `open`."""
         saved = checkpoint = None
         if epoch == 0 and self._checkpoint is not None:
             with contextlib.suppress(ValueError, UsageError):  # a replacement then uses its own

@@ -18,7 +18,7 @@ from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.data.checksum import Checksum
 from keepstep.trainer.data.components import epoch_setter, is_map_loader, is_prepared, is_torch_loader
 from keepstep.trainer.data.loader_rng import LoaderRng
-from keepstep.trainer.data.samplers import NO_BATCH, lone_sampler_warning, sampler_chain
+from keepstep.trainer.data.samplers import NO_BATCH, sampler_chain, unsharded_warning
 from keepstep.trainer.data.source import Source
 
 SNAPSHOT_INTERVAL = 8  # batches; a restore verifies between one and two intervals
@@ -27,12 +27,12 @@ State = Mapping[str, Any]
 
 
 class StreamCursor(DataCursor):
-    """Serves `epochs` passes (None: no limit) over an iterable.
+    """Iterates over an iterable for `epochs` epochs (None: no limit).
 
     Args:
         log: Receives warnings.
         on_inexact: Receives the reason when a restored position could not be verified.
-        set_epoch: Called before each epoch. By default, see `epoch_setter`.
+        set_epoch: Called before each epoch. Defaults to `epoch_setter(loader)`.
 
     Raises:
         UsageError: If the iterable can be read only once.
@@ -65,17 +65,15 @@ class StreamCursor(DataCursor):
         self._iterator: Iterator[Any] | None = None
         self._rng = LoaderRng()
         self._checksum = Checksum()
-        self._origin: State | None = None  # what the epoch started from
+        self._origin: State | None = None  # the state at the start of the epoch
         self._first_origin: State | None = None  # of epoch 0, when persistent workers were seeded
         self._snapshots: deque[State | None] = deque([None], maxlen=2)
 
     def warnings(self, world_size: int) -> tuple[str, ...]:
-        unsharded = is_map_loader(self.loader) and lone_sampler_warning(
-            sampler_chain(self.loader), world_size
-        )
+        unsharded = is_map_loader(self.loader) and unsharded_warning(sampler_chain(self.loader), world_size)
         return (*self.source.warnings(), *([unsharded] if unsharded else []))
 
-    # ---- serving --------------------------------------------------------------------------------
+    # ---- iterating ------------------------------------------------------------------------------
 
     def next_batch(self) -> Any:
         while self.epochs is None or self.epoch < self.epochs:
@@ -231,7 +229,9 @@ class StreamCursor(DataCursor):
         self._open(state["epoch"], snapshot)
 
     def _replay_earlier_epochs(self, state: State) -> None:
-        """Persistent workers carry their generators and their copy of the dataset from epoch to epoch."""
+        """Replay all earlier epochs, because persistent workers keep their generators and dataset across
+        epochs.
+        """
         self._log(f"Reading {state['epoch']} earlier epochs again to restore the persistent loader workers.")
         self._rewind({"epoch": 0, "private_from": {}}, state["first_origin"])
         for epoch in range(state["epoch"]):

@@ -6,7 +6,7 @@ from typing import Any
 
 
 def parameter_groups(state: Any) -> list[Any]:
-    """The parameter groups of an FSDP state, on any version. PyTorch 2.11 has at most one."""
+    """Return the parameter groups of an FSDP state on any PyTorch version. PyTorch 2.11 has at most one."""
     if hasattr(state, "_fsdp_param_groups"):
         return state._fsdp_param_groups
     return [] if state._fsdp_param_group is None else [state._fsdp_param_group]

@@ -1,7 +1,7 @@
-"""Makes the schedules of `torch.distributed.pipelining` usable again after a step that was left half-way.
+"""Make `torch.distributed.pipelining` schedules reusable after an interrupted step.
 
-A schedule clears most of what it keeps when a step begins, but its losses only when one ends: the next step would go
-backward from those of the lost one.
+A schedule clears most of its state when a step starts, but clears its losses only when a step ends. Without
+this patch, the next step would run backward from the losses of the interrupted one.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ LOSSES = "_internal_losses"
 
 
 def begin_every_step_clean() -> None:
-    """For a script that uses pipelines; for any other it does nothing, and imports nothing."""
+    """Patch schedules to clear their losses before each step, if the script has imported them."""
     module: Any = sys.modules.get(SCHEDULES)
     if module is None:
         return
     for kind in (module.PipelineScheduleSingle, module.PipelineScheduleMulti):
         if not hasattr(kind.step, "__wrapped__"):
-            kind.step = _clean(kind.step)
+            kind.step = _clearing_losses(kind.step)
 
 
-def _clean(original: Any) -> Any:
+def _clearing_losses(original: Any) -> Any:
     @functools.wraps(original)
     def step(schedule: Any, *args: Any, **kwargs: Any) -> Any:
         getattr(schedule, LOSSES, []).clear()

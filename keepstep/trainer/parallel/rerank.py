@@ -1,9 +1,9 @@
-"""Turns a built spare from one rank into another of the same shape, in place.
+"""Change the rank of an initialized spare in place, to another rank with the same local shapes.
 
-Groups, meshes, samplers and FSDP remember the rank they were made with. What holds one is found when the spare
-parks (a scan of all objects takes up to a second), and changed when it is promoted. DDP and DTensor's
-specifications read the rank from their group and mesh. Ranks in the user's own variables are out of
-reach: `init(symmetric=True)` promises that there are none, or that `on_rank_change` mends them.
+Process groups, meshes, samplers and FSDP store the rank that they were created with. These objects are
+collected when the spare becomes idle (scanning the heap takes up to a second) and updated when it is
+promoted. DDP and DTensor specs read the rank from their group and mesh. Ranks in the script's own variables
+cannot be updated: `init(symmetric=True)` promises that there are none, or that `on_rank_change` updates them.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ if not _UNAVAILABLE:
 
 
 class ElasticGroup(Protocol):
-    """What re-ranking needs of a process group that the script made."""
+    """The part of a process group's interface that re-ranking uses."""
 
     ranks: list[int]  # global ranks, by group rank
 
     def set_rank(self, group_rank: int, ranks: list[int]) -> None:
-        """Be `group_rank` of the group of these global ranks from now on."""
+        """Set this process's rank in the group and the global ranks of the group's members."""
 
 
 class Reranker:
-    """Finds at construction (slow, when the spare parks) what `apply` changes later (fast)."""
+    """Collects rank-dependent objects when the spare becomes idle (slow), so that `apply` is fast."""
 
     def __init__(self, groups: Sequence[ElasticGroup], modules: Iterable[nn.Module] = ()) -> None:
-        """`modules`: what the spare built; the local shapes of its sharded parameters are compared."""
+        """Scan the heap. The local shapes of the sharded parameters in `modules` are checked later."""
         self._groups = list(groups)
         if _UNAVAILABLE:  # a spare can still take the rank that it was built as
             return
-        objects = gc.get_objects()  # `type`, since isinstance wakes up lazy modules and proxies
+        objects = gc.get_objects()  # `type`, since isinstance triggers lazy modules and proxies
         self._meshes = [found for found in objects if issubclass(type(found), DeviceMesh)]
         self._mesh_infos = [found for found in objects if issubclass(type(found), DataParallelMeshInfo)]
         self.samplers = sharding_samplers(objects)
@@ -65,19 +65,19 @@ class Reranker:
         self._layouts = list(dict.fromkeys(map(_layout_of_root, self._meshes)))
 
     def check(self, old_rank: int, new_rank: int) -> None:
-        """Raises UsageError when `new_rank` needs other groups or other local shapes than `old_rank`."""
-        self._moves(old_rank, new_rank)
+        """Raise UsageError if the groups of `new_rank` cannot be inferred or its local shapes differ."""
+        self._group_changes(old_rank, new_rank)
         self._check_shapes(old_rank, new_rank)
 
     def apply(self, old_rank: int, new_rank: int) -> None:
-        """Turn this process from `old_rank` into `new_rank`; nothing is changed when it raises UsageError."""
+        """Change this process from `old_rank` to `new_rank`. If it raises UsageError, nothing has changed."""
         if old_rank == new_rank:
             return
-        moves = self._moves(old_rank, new_rank)
+        changes = self._group_changes(old_rank, new_rank)
         self._check_shapes(old_rank, new_rank)
-        for group, ranks in moves:
+        for group, ranks in changes:
             group.set_rank(ranks.index(new_rank), ranks)
-            _remember_ranks(group, ranks)
+            _update_group_ranks(group, ranks)
         coordinates: dict[Any, tuple[int, ...] | None] = {}  # FSDP makes many meshes of one layout
         for mesh in self._meshes:
             mesh._rank = new_rank
@@ -93,13 +93,15 @@ class Reranker:
 
     # ---- groups ---------------------------------------------------------------------------------
 
-    def _moves(self, old: int, new: int) -> list[tuple[ElasticGroup, list[int]]]:
+    def _group_changes(self, old: int, new: int) -> list[tuple[ElasticGroup, list[int]]]:
         if _UNAVAILABLE:
             raise UsageError(_UNAVAILABLE)
         return [(group, self._ranks_after(group.ranks, old, new)) for group in self._groups]
 
     def _ranks_after(self, ranks: list[int], old: int, new: int) -> list[int]:
-        """The group that plays the part for `new` which the group of `ranks` plays for `old`."""
+        """Return the members of the group that has the same role for rank `new` as `ranks` has for rank
+        `old`.
+        """
         if new in ranks:
             return ranks
         candidates = {
@@ -107,8 +109,9 @@ class Reranker:
         }
         if len(candidates) != 1:
             raise UsageError(
-                f"a spare built as rank {old} cannot become rank {new}: which group it needs in place of the group of "
-                f"ranks {ranks} cannot be told (make groups with init_device_mesh, or use init(symmetric=False))"
+                f"a spare built as rank {old} cannot become rank {new}: cannot infer which process "
+                f"group replaces the group of ranks {ranks}. Create groups with init_device_mesh, or "
+                "use init(symmetric=False)."
             )
         return list(candidates.pop())
 
@@ -119,69 +122,72 @@ class Reranker:
             shapes = [_local_shape(shape, copies, rank, placements) for rank in (old, new)]
             if shapes[0] != shapes[1]:
                 raise UsageError(
-                    f"a spare built as rank {old} cannot become rank {new}: of a tensor of shape {shape} they hold "
-                    f"{shapes[0]} and {shapes[1]}; make the dimension a multiple of the number of shards, or use "
-                    "init(symmetric=False)"
+                    f"a spare built as rank {old} cannot become rank {new}: their shards of a tensor "
+                    f"of shape {shape} have shapes {shapes[0]} and {shapes[1]}. Make the sharded "
+                    "dimension a multiple of the number of shards, or use init(symmetric=False)."
                 )
 
 
 @dataclass(frozen=True)
 class _Layout:
-    """Where each rank stands in a whole mesh."""
+    """The coordinates of each rank in a mesh."""
 
     shape: tuple[int, ...]
-    ranks: tuple[int, ...]  # row by row
+    ranks: tuple[int, ...]  # in row-major order
 
     @functools.cached_property
-    def places(self) -> dict[int, tuple[int, ...]]:
-        everywhere = itertools.product(*(range(size) for size in self.shape))
-        return dict(zip(self.ranks, everywhere, strict=True))
+    def coordinates_by_rank(self) -> dict[int, tuple[int, ...]]:
+        all_coordinates = itertools.product(*(range(size) for size in self.shape))
+        return dict(zip(self.ranks, all_coordinates, strict=True))
 
     @functools.cached_property
-    def by_place(self) -> dict[tuple[int, ...], int]:
-        return {place: rank for rank, place in self.places.items()}
+    def rank_by_coordinate(self) -> dict[tuple[int, ...], int]:
+        return {coordinate: rank for rank, coordinate in self.coordinates_by_rank.items()}
 
     def slice_after(self, ranks: Sequence[int], new: int) -> list[int] | None:
-        """Move a slice of the mesh along its fixed dimensions to where `new` stands; None when it is no slice."""
-        if new not in self.places or any(rank not in self.places for rank in ranks):
+        """Return the mesh slice parallel to `ranks` that contains `new`, or None if `ranks` is not a slice."""
+        if new not in self.coordinates_by_rank or any(rank not in self.coordinates_by_rank for rank in ranks):
             return None
-        held = [self.places[rank] for rank in ranks]
-        varying = [len({place[dim] for place in held}) > 1 for dim in range(len(self.shape))]
+        members = [self.coordinates_by_rank[rank] for rank in ranks]
+        varying = [len({coordinate[dim] for coordinate in members}) > 1 for dim in range(len(self.shape))]
         if len(ranks) != math.prod(itertools.compress(self.shape, varying)):
             return None
-        target = self.places[new]
+        target = self.coordinates_by_rank[new]
         return [
-            self.by_place[
-                tuple(own if free else fixed for own, fixed, free in zip(place, target, varying, strict=True))
+            self.rank_by_coordinate[
+                tuple(
+                    own if free else fixed
+                    for own, fixed, free in zip(coordinate, target, varying, strict=True)
+                )
             ]
-            for place in held
+            for coordinate in members
         ]
 
 
 def _layout_of_root(mesh: DeviceMesh) -> _Layout:
-    """The ranks of a mesh's whole root, whichever part of it contains this process."""
+    """Return the layout of the root mesh that `mesh` belongs to."""
     root = mesh._get_root_mesh()
     whole = root._layout.remap_to_tensor(root._rank_map)[0]
     return _Layout(tuple(whole.shape), tuple(whole.flatten().tolist()))
 
 
 def _copies_of(mesh: DeviceMesh) -> _Layout:
-    """All copies of a (sub)mesh within its root: dimensions (copies, *mesh.shape)."""
+    """Return the layout of all copies of a submesh within its root, with shape (copies, *mesh.shape)."""
     copies = mesh._layout.remap_to_tensor(mesh._rank_map)
     return _Layout(tuple(copies.shape), tuple(copies.flatten().tolist()))
 
 
 def _local_shape(shape: Any, copies: _Layout, rank: int, placements: Any) -> tuple[int, ...] | None:
-    """What `rank` holds of a tensor of global `shape`; None outside of the mesh."""
-    if rank not in copies.places:
+    """Return the shape of `rank`'s shard of a tensor with global `shape`, or None outside the mesh."""
+    if rank not in copies.coordinates_by_rank:
         return None
     local, _ = _compute_local_shape_and_global_offset(
-        shape, copies.shape[1:], list(copies.places[rank][1:]), placements, skip_offset=True
+        shape, copies.shape[1:], list(copies.coordinates_by_rank[rank][1:]), placements, skip_offset=True
     )
     return tuple(local)
 
 
-def _remember_ranks(group: Any, ranks: Sequence[int]) -> None:
+def _update_group_ranks(group: Any, ranks: Sequence[int]) -> None:
     known = dist.distributed_c10d._world.pg_group_ranks
     if group in known:
         known[group] = {rank: position for position, rank in enumerate(ranks)}

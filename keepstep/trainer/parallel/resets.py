@@ -1,8 +1,8 @@
-"""Makes DDP and FSDP2 wrappers usable again after a step that was poisoned or left by an exception.
+"""Make DDP and FSDP2 wrappers reusable after a step that was poisoned or ended with an exception.
 
-DDP's reducer still waits for the gradients of the lost backward and raises in the next forward; FSDP2
-raises nothing and computes wrong losses from then on. Call `reset` on **all** ranks, a replacement
-included, and only after all in-flight Work is drained: an old all-reduce writes into reused buckets.
+Without a reset, DDP's reducer still waits for the gradients of the interrupted backward and raises in the
+next forward, and FSDP2 silently computes wrong losses. Call `reset` on **all** ranks, including a
+replacement, and only after all in-flight Work is drained: an old all-reduce would write into reused buckets.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
 
 
 def reset(modules: Iterable[nn.Module]) -> None:
-    """Forget the lost step in every wrapper within `modules`; idempotent.
+    """Discard the interrupted step in every wrapper in `modules`. Idempotent.
 
-    Gradients of FSDP2 parameters that the step had accumulated are gone, `.grad` is left alone.
+    FSDP2's internally accumulated gradients are dropped. `.grad` is not changed.
     """
     for wrapper in find_wrappers(modules):
         if isinstance(wrapper, DistributedDataParallel):
@@ -32,22 +32,22 @@ def reset(modules: Iterable[nn.Module]) -> None:
 
 
 def _reset_ddp(wrapper: DistributedDataParallel) -> None:
-    """Buckets are rebuilt in the next iterations, on all ranks alike: their layout decides the rounding."""
+    """Make all ranks rebuild their buckets in the next iterations, because the layout affects rounding."""
     wrapper._update_process_group(wrapper.process_group)
-    # Whether the next forward sends buffers round: False behind a micro-batch under no_sync(), and then a replacement,
-    # which stands before a step's first one, would wait for buffers that nobody sends.
+    # This flag makes the next forward broadcast buffers. It is False after a micro-batch under no_sync(), but
+    # a replacement starts at the first micro-batch and would wait for a broadcast that never comes.
     wrapper.require_forward_param_sync = True
 
 
 def _reset_fsdp(root: FSDPModule) -> None:
     state = root._get_fsdp_state()
     if not state._is_root:
-        return  # None: never ran, so there is nothing to forget. False: a part of a model whose root is found, too
+        return  # None: it has never run. False: a submodule, which is reset through its root.
     if torch_internals.BEFORE_2_13:
         legacy_fsdp.reset_iteration(state)
     else:
         root.reset_iter_state()
-    # Neither clears the gradients of the lost step on unsharded parameters.
+    # Neither call clears the interrupted step's gradients on unsharded parameters.
     assert isinstance(root, nn.Module)
     for module in root.modules():
         if not isinstance(module, FSDPModule):
@@ -60,7 +60,7 @@ def _reset_fsdp(root: FSDPModule) -> None:
 
 
 def obstacle() -> str | None:
-    """Why this PyTorch cannot reset the wrappers that the script has built, or None."""
+    """Return why this PyTorch version cannot reset the script's wrappers, or None if it can."""
     if any(isinstance(module, FSDPModule) for module in with_built()):
         return torch_internals.unavailable(torch_internals.FSDP_RESET)
     return None

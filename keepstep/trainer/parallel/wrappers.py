@@ -1,6 +1,8 @@
-"""Finds the DDP and FSDP2 wrappers of this process, also where the script protects the model within one, or no model.
+"""Find all DDP and FSDP2 wrappers in this process, even if the script registered only the inner model, or
+none.
 
-A DDP wrapper is noted when it is built; FSDP2's modules stand in a list of PyTorch's. Neither is kept alive by that.
+DDP wrappers are tracked when they are constructed, and FSDP2 modules come from PyTorch's own registry. Both
+are referenced weakly.
 """
 
 from __future__ import annotations
@@ -15,53 +17,58 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-_noted: weakref.WeakKeyDictionary[DistributedDataParallel, int] = weakref.WeakKeyDictionary()
-_built: Counter[int] = Counter()  # how many, by the id of their group
+_ordinals: weakref.WeakKeyDictionary[DistributedDataParallel, int] = weakref.WeakKeyDictionary()
+_counts: Counter[int] = Counter()  # number of wrappers, by the ID of their process group
 
 
 def note_new_ones() -> None:
-    """From now on note every DDP wrapper that is built: call it once, before the script can build one."""
-    register_module_module_registration_hook(_note)
+    """Start tracking new DDP wrappers. Call once, before the script can construct one."""
+    register_module_module_registration_hook(_track)
 
 
-def _note(parent: nn.Module, name: str, child: nn.Module) -> None:
-    if isinstance(parent, DistributedDataParallel) and parent not in _noted:
+def _track(parent: nn.Module, name: str, child: nn.Module) -> None:
+    if isinstance(parent, DistributedDataParallel) and parent not in _ordinals:
         group = id(getattr(parent, "process_group", None))
-        _built[group] += 1
-        _noted[parent] = _built[group]
+        _counts[group] += 1
+        _ordinals[parent] = _counts[group]
 
 
 def ordinal_of(wrapper: DistributedDataParallel) -> int | None:
-    """Its number among those of its group: the same at every member, since building one communicates. None for a copy."""
-    return _noted.get(wrapper)
+    """Return the wrapper's construction order within its process group, or None for a copied wrapper.
+
+    The result is the same on all members, because constructing a wrapper is a collective operation.
+    """
+    return _ordinals.get(wrapper)
 
 
 def with_built(modules: Iterable[nn.Module] = ()) -> list[nn.Module]:
-    """`modules`, and whatever the script has built around them or elsewhere: DDP wrappers and FSDP2 modules."""
+    """Return `modules` followed by all DDP wrappers and FSDP2 modules in this process."""
     sharded = [module for module in list(_module_state_mapping) if isinstance(module, FSDPModule)]
-    return [*modules, *_noted, *reversed(sharded)]  # sharding goes from the inside out: roots come first now
+    return [*modules, *_ordinals, *reversed(sharded)]  # roots are sharded last, so this puts them first
 
 
 def reshard() -> None:
-    """Have FSDP2's modules show their shards: behind a forward without a backward a root shows what it has gathered."""
+    """Reshard all FSDP2 modules. After a forward without a backward, a root still exposes gathered
+    parameters.
+    """
     for module in with_built():
         if isinstance(module, FSDPModule):
             module.reshard()
 
 
 def find_wrappers(modules: Iterable[nn.Module]) -> list[nn.Module]:
-    """DDP modules and FSDP2 roots within `modules`, each once, outermost first."""
+    """Return the distinct DDP wrappers and FSDP2 roots in `modules`, outermost first."""
     found: list[nn.Module] = []
-    beneath: set[int] = set()  # FSDP modules that belong to a root already found
+    nested: set[int] = set()  # FSDP modules that belong to a root already found
     for top in modules:
-        if id(top) in beneath:
+        if id(top) in nested:
             continue
         for module in top.modules():
-            if id(module) in beneath:
+            if id(module) in nested:
                 continue
             if isinstance(module, FSDPModule):
                 assert isinstance(module, nn.Module)
-                beneath |= {id(part) for part in module.modules() if isinstance(part, FSDPModule)}
+                nested |= {id(part) for part in module.modules() if isinstance(part, FSDPModule)}
                 found.append(module)
             elif isinstance(module, DistributedDataParallel) and module not in found:
                 found.append(module)

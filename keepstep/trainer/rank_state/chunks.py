@@ -60,7 +60,7 @@ def _pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
 
 
 class ChunkFiles:
-    """The chunks of the records in one page. A chunk is written before the index that lists it."""
+    """The chunk files of one worker's state records. A chunk is written before the index that lists it."""
 
     def __init__(self, page: Page) -> None:
         self._page = page
@@ -88,7 +88,7 @@ class ChunkFiles:
             raise
 
     def prune(self) -> None:
-        """Remove the chunks that no record in the page lists."""
+        """Remove the chunks that no record in the shared-memory segment lists."""
         if self._stored:
             self._remove(self._stored.difference(*map(digests_of, self._page.written_payloads())))
 

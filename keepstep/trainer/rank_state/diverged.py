@@ -57,7 +57,7 @@ class Diverged:
         tensors, objects = self._protected.tensors(), self._protected.objects()
         return {
             "tensors": {name: one for name, one in tensors.items() if name in self.names},
-            "objects": {name: stateful.take(one) for name, one in objects.items() if name in self.names},
+            "objects": {name: stateful.snapshot(one) for name, one in objects.items() if name in self.names},
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -70,7 +70,7 @@ class Diverged:
             # Through .data, because a new version would count as a change made during the step.
             tensors[name].data.copy_(state["tensors"][name])
         for name in state["objects"].keys() & objects.keys():
-            stateful.give(objects[name], state["objects"][name])
+            stateful.restore(objects[name], state["objects"][name])
         saved = {*spec, *state["objects"]}
         self.add(saved)
         if missing := sorted(saved - tensors.keys() - objects.keys()):

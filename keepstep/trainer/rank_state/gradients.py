@@ -1,6 +1,7 @@
-"""Gradients that outlive a step: zeroed instead of dropped, or summed up for an optimizer that steps less often.
+"""Handle gradients that persist across steps, because they are zeroed in place or accumulated over several
+steps.
 
-They are state then, which a redo and a replacement need. Most scripts drop them, and pay for no copy.
+Such gradients are state that a retry and a replacement need. Scripts that set them to None incur no copy.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ SUFFIX = "/grad"
 
 
 def gradients_of(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The local parts of the dense gradients, named for a transfer; no copies."""
+    """Return views of the local shards of the dense gradients, named for a state transfer."""
     return {
         name + SUFFIX: in_memory_order(local_part(parameter.grad))
         for name, parameter in parameters.items()
@@ -26,7 +27,9 @@ def gradients_of(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def fit_gradients(parameters: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
-    """Have just those gradients that `gradients_of` has named at a twin. Returns where they can be received."""
+    """Allocate the gradients in `names` (from a replica's `gradients_of`), drop the rest, and return the
+    former.
+    """
     for name, parameter in parameters.items():
         if name + SUFFIX not in names:
             parameter.grad = None
@@ -35,8 +38,8 @@ def fit_gradients(parameters: Mapping[str, Tensor], names: Collection[str]) -> d
     return gradients_of(parameters)
 
 
-class OldGradients:
-    """The gradients that a step has found. `matter`: the script is known to go on with them."""
+class GradientSnapshot:
+    """The gradients at the start of a step. `reused` is set once the script is seen to keep using them."""
 
     def __init__(self) -> None:
         self.matter = False
@@ -44,7 +47,7 @@ class OldGradients:
         self._copies: dict[int, Tensor] = {}
 
     def remember(self, parameters: Sequence[Tensor]) -> None:
-        """At the step's start."""
+        """Record the gradients at the start of a step."""
         found = {at: one.grad for at, one in enumerate(parameters) if one.grad is not None}
         self._found, self._copies = {}, {}
         if self.matter:
@@ -52,14 +55,14 @@ class OldGradients:
         elif found:
             self._found = {at: weakref.ref(gradient) for at, gradient in found.items()}
 
-    def look(self, parameters: Sequence[Tensor]) -> None:
-        """At the gate: they matter once a block has neither dropped nor replaced one."""
+    def detect_reuse(self, parameters: Sequence[Tensor]) -> None:
+        """Set `reused` if a gradient was neither dropped nor replaced. Call at the commit barrier."""
         for at, old in self._found.items():
             if (gradient := parameters[at].grad) is not None and gradient is old():
                 self.matter = True
 
     def put_back(self, parameters: Sequence[Tensor]) -> None:
-        """Before a redo."""
+        """Restore the gradients before a retry."""
         for at, parameter in enumerate(parameters):
             copy = self._copies.get(at)
             if copy is None:
@@ -67,4 +70,4 @@ class OldGradients:
             elif parameter.grad is None or copy.is_sparse:
                 parameter.grad = copy.clone()
             else:
-                parameter.grad.detach().copy_(copy)  # DDP rounds otherwise once it is no view of its bucket
+                parameter.grad.detach().copy_(copy)  # DDP rounds differently unless it stays a bucket view

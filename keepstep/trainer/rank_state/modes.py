@@ -1,4 +1,4 @@
-"""What steers a model besides its tensors: `train()` or `eval()`, frozen parameters, and modules' extra state."""
+"""Module state other than tensors: training mode, `requires_grad` flags and extra state."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ _training, _requires_grad = operator.attrgetter("training"), operator.attrgetter
 
 
 class Modes:
-    """Which parts of `modules` train, and which of `parameters` want a gradient."""
+    """The `training` flags of `modules` and the `requires_grad` flags of `parameters`."""
 
     def __init__(self, modules: Iterable[nn.Module], parameters: Iterable[Tensor]) -> None:
-        self._parts = [part for module in modules for part in module.modules()]
+        self._submodules = [part for module in modules for part in module.modules()]
         self._parameters = list(parameters)
 
     def take(self) -> bytes:
-        """A byte for each: it is asked at every step."""
-        return bytes(map(_training, self._parts)) + bytes(map(_requires_grad, self._parameters))
+        """Return one byte per flag. Called at every step."""
+        return bytes(map(_training, self._submodules)) + bytes(map(_requires_grad, self._parameters))
 
-    def give(self, taken: bytes) -> None:
-        """Make them what `take` has found, here or at a twin."""
-        own = self.take()
-        if taken == own or len(taken) != len(own):  # a twin may have wrapped its parts otherwise
+    def give(self, flags: bytes) -> None:
+        """Restore a snapshot from this worker or from a replica."""
+        current = self.take()
+        if flags == current or len(flags) != len(current):  # a replica may wrap its submodules differently
             return
-        for part, training in zip(self._parts, taken, strict=False):
-            part.training = bool(training)  # train() would reach its children, too
-        for parameter, wanted in zip(self._parameters, taken[len(self._parts) :], strict=True):
+        for part, training in zip(self._submodules, flags, strict=False):
+            part.training = bool(training)  # train() would also change its children
+        for parameter, wanted in zip(self._parameters, flags[len(self._submodules) :], strict=True):
             parameter.requires_grad_(bool(wanted))
 
 
 class ExtraState:
-    """What one module adds to its `state_dict` by `get_extra_state`, as an object that can be protected."""
+    """Exposes a module's `get_extra_state` and `set_extra_state` as an object that can be registered."""
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
@@ -47,7 +47,7 @@ class ExtraState:
 
 
 def extra_states(name: str, module: nn.Module) -> dict[str, ExtraState]:
-    """Those within a protected module, named as in its `state_dict`."""
+    """Return the extra state of `module` and its submodules, named as in its `state_dict`."""
     return {
         f"{path}._extra_state": ExtraState(part)
         for path, part in module.named_modules(prefix=name)

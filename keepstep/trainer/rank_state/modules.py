@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
 from keepstep.trainer.rank_state.modes import extra_states
-from keepstep.trainer.state.containers import copied
-from keepstep.trainer.state.optimizers import group_values, load_group, parts
+from keepstep.trainer.state.containers import copy_state
+from keepstep.trainer.state.optimizers import group_values, load_group, optimizer_parts
 from keepstep.trainer.state.tensors import local_part
 
 
@@ -43,13 +43,13 @@ def load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
     for name, saved in state["parameters"].items():
         _load_parameter(module, parameters[name], saved)
     for path, buffers in state["buffers"].items():
-        held = submodules[path]._buffers
+        current = submodules[path]._buffers
         for key, saved in buffers.items():
-            held[key] = _restored(held.get(key), saved)
+            current[key] = _restored(current.get(key), saved)
     for part, training in zip(submodules.values(), state["training"], strict=True):
         part.training = training
     for name, one in extra_states("", module).items():
-        one.load_state_dict(copied(state["extra"][name]))
+        one.load_state_dict(copy_state(state["extra"][name]))
 
 
 def optimizer_state(optimizer: Optimizer) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def optimizer_state(optimizer: Optimizer) -> dict[str, Any]:
         "parameters": [_parameter_state(one) for one in _parameters(optimizer)],
         "parts": [
             (group_values(part), [part.state.get(one) for one in _parameters(part)])
-            for part in parts("per_rank", optimizer).values()
+            for part in optimizer_parts("per_rank", optimizer).values()
         ],
     }
 
@@ -70,13 +70,15 @@ def load_optimizer(optimizer: Optimizer, state: Mapping[str, Any]) -> None:
         raise _mismatch(optimizer)
     for parameter, saved in zip(parameters, state["parameters"], strict=True):
         _load_parameter(optimizer, parameter, saved)
-    for part, (groups, entries) in zip(parts("per_rank", optimizer).values(), state["parts"], strict=True):
+    for part, (groups, entries) in zip(
+        optimizer_parts("per_rank", optimizer).values(), state["parts"], strict=True
+    ):
         for group, saved in zip(part.param_groups, groups, strict=True):
             load_group(group, saved)
         for parameter, saved in zip(_parameters(part), entries, strict=True):
-            held = part.state.pop(parameter, {})
+            current = part.state.pop(parameter, {})
             if saved is not None:
-                part.state[parameter] = {key: _restored(held.get(key), one) for key, one in saved.items()}
+                part.state[parameter] = {key: _restored(current.get(key), one) for key, one in saved.items()}
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -98,23 +100,23 @@ def _load_parameter(owner: object, parameter: Tensor, state: tuple[Tensor, bool,
     if gradient is None:
         parameter.grad = None
     elif isinstance(gradient, tuple):
-        indices, entries = copied(gradient)
+        indices, entries = copy_state(gradient)
         parameter.grad = torch.sparse_coo_tensor(indices, entries, parameter.shape, check_invariants=True)
     else:
         parameter.grad = _restored(torch.empty_like(parameter), gradient)
 
 
-def _restored(held: Any, saved: Any) -> Any:
-    """Return ``held`` with the value of ``saved`` if it can take it, otherwise a copy of ``saved``."""
-    if not (isinstance(held, Tensor) and isinstance(saved, Tensor)):
-        return copied(saved)
-    local = local_part(held)
+def _restored(current: Any, saved: Any) -> Any:
+    """Return ``current`` with the value of ``saved`` if it can take it, otherwise a copy of ``saved``."""
+    if not (isinstance(current, Tensor) and isinstance(saved, Tensor)):
+        return copy_state(saved)
+    local = local_part(current)
     if (local.shape, local.dtype) != (saved.shape, saved.dtype):
-        return copied(saved)
-    if not isinstance(held, (nn.Parameter, DTensor)) and (local.is_inference() or 0 in local.stride()):
-        return copied(saved)  # inference tensors and expanded views cannot be written
+        return copy_state(saved)
+    if not isinstance(current, (nn.Parameter, DTensor)) and (local.is_inference() or 0 in local.stride()):
+        return copy_state(saved)  # inference tensors and expanded views cannot be written
     local.data.copy_(saved)  # `.data` keeps the version, so this is not mistaken for a write by the script
-    return held
+    return current
 
 
 def _mismatch(owner: object) -> UsageError:

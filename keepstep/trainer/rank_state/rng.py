@@ -1,6 +1,6 @@
-"""The random number generators of one process: taken and put back, bit for bit.
+"""Capture and restore the global random number generators of a process exactly.
 
-torch (CPU and this rank's GPU), Python's random, and numpy when the script has imported it.
+Covers torch (CPU and this rank's GPU), `random`, and numpy if the script has imported it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def capture() -> dict[str, Any]:
 
 
 def restore(state: dict[str, Any]) -> None:
-    """Put back what `capture` took. A generator that was not there is left alone."""
+    """Restore a result of `capture`. Generators that it does not contain are left unchanged."""
     generators.set_host_state(state)
     if "cuda" in state and torch.cuda.is_available():
         torch.cuda.set_rng_state(state["cuda"])
@@ -42,14 +42,14 @@ def _comparable(name: str, part: Any) -> Any:
 
 
 class Packer:
-    """Captured states as bytes; one that has not moved since the last call is not packed again."""
+    """Serializes captured generator states, reusing the bytes of those that have not changed."""
 
     def __init__(self) -> None:
         self._compared: dict[str, Any] = {}
         self._packed: dict[str, bytes] = {}
 
     def pack(self, state: dict[str, Any]) -> dict[str, bytes]:
-        """The parts of what `capture` returned, each by its name; the same object when nothing has moved."""
+        """Serialize each state in a result of `capture`. Return the previous dict if nothing has changed."""
         before = self._compared
         now = {name: _comparable(name, part) for name, part in state.items()}
         changed = [name for name in now if now[name] != before.get(name)]
@@ -62,7 +62,7 @@ class Packer:
 
 
 def unpacked(name: str, data: bytes) -> Any:
-    """One part as `restore` takes it. Raises WireError when the bytes are malformed."""
+    """Deserialize one generator state for `restore`. Raises WireError for malformed data."""
     if name in ("torch", "cuda"):
         return torch.frombuffer(bytearray(data), dtype=torch.uint8)
     return serialization.from_bytes(data)

@@ -81,7 +81,7 @@ class Samples:
 
     @staticmethod
     def split(taken: list[bytes]) -> dict[str, bytes]:
-        """Split what `take` returned by tensor name."""
+        """Split what `snapshot` returned by tensor name."""
         found, start = {}, 0
         for name, size in json.loads(taken[0]).items() if taken else ():
             found[name] = taken[1][start : start + size]
@@ -89,7 +89,7 @@ class Samples:
         return found
 
     def restore(self, name: str, data: bytes) -> bool:
-        """Overwrite a tensor, after `take`. Returns False if `data` is only a slice of it."""
+        """Overwrite a tensor, after `snapshot`. Returns False if `data` is only a slice of it."""
         if not self._views:
             self._make_views()
         for views in self._views.values():
@@ -146,7 +146,7 @@ class Annex:
         return self._encode(self._at_barrier, barrier=True)
 
     def _pack_objects(self) -> dict[str, bytes]:
-        self._states = {name: stateful.take(owner) for name, owner in self._tracked.items()}
+        self._states = {name: stateful.snapshot(owner) for name, owner in self._tracked.items()}
         packed = {name: serialization.to_bytes(state) for name, state in self._states.items()}
         for name in [name for name, data in packed.items() if len(data) > MAX_OBJECT_BYTES]:
             self._too_large.add(name)
@@ -160,7 +160,7 @@ class Annex:
         return serialization.to_bytes([barrier, objects, self._sampled, self._late, reasons])
 
     def covered(self, own: bytes) -> set[str]:
-        """The names that a snapshot holds completely."""
+        """Return the names whose values a snapshot holds in full."""
         return {*serialization.from_bytes(own)[1], *self._samples.whole} if own else set()
 
     def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
@@ -189,12 +189,12 @@ class Annex:
             if name not in self._objects:
                 differed[name] = False
                 continue
-            state, current = serialization.from_bytes(objects[name]), stateful.take(self._objects[name])
+            state, current = serialization.from_bytes(objects[name]), stateful.snapshot(self._objects[name])
             before = serialization.from_bytes(base_objects[name]) if name in base_objects else current
             if not _equal(state, before):
                 stale = late.get(name, set()) if barrier else set()
                 differed[name] = stale.isdisjoint({ANY_KEY, *_changed_keys(before, state)})
-                stateful.give(self._objects[name], merge(before, state, current))
+                stateful.restore(self._objects[name], merge(before, state, current))
         theirs = Samples.split(base_sampled)
         for name, data in Samples.split(sampled).items():
             if name not in restored and theirs.get(name, data) != data:

@@ -28,7 +28,9 @@ FIX = "register it with run.protect(per_rank={...})"
 
 
 class ReplicaChecker:
-    """Runs on the training thread. A failure in a check never interrupts training."""
+    """Compares this worker's state with its replicas'. Runs on the training thread, and never raises from a
+    check.
+    """
 
     def __init__(self, session: Session, recorder: Recorder) -> None:
         self._session = session
@@ -143,11 +145,11 @@ class ReplicaChecker:
             session.say(f"state such as {list_names(own.split_by)} differs between ranks; {outcome}")
 
     def before_rendezvous(self, store: AgentStore) -> None:
-        """Call in a recovery, before the members meet."""
+        """Publish the replica sets before a recovery's rendezvous."""
         self._sets.publish(store)
 
     def after_rendezvous(self, store: AgentStore) -> None:
-        """Call in a recovery, before the vote: a replacement learns which ranks it may copy from."""
+        """Let a replacement learn which ranks it may copy from. Call in a recovery, before the vote."""
         if not self._knows_set:
             self._sets.adopt(store)
             self._join_set()

@@ -19,7 +19,7 @@ _CHUNK_BYTES = 16384 * _ROW_BYTES  # bounds the copy of an unaligned tensor
 
 
 def is_plain(tensor: Tensor) -> bool:
-    """Whether the tensor's bytes can be read directly, unlike those of sparse, meta or quantized tensors."""
+    """Return whether the bytes can be read directly, unlike those of sparse, meta or quantized tensors."""
     return (
         type(tensor) is Tensor
         and tensor.layout is torch.strided
@@ -28,7 +28,7 @@ def is_plain(tensor: Tensor) -> bool:
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
-    """A flat uint8 view of a contiguous tensor, or a flat uint8 copy of any other."""
+    """Return a flat uint8 view of a contiguous tensor, or a flat uint8 copy of any other."""
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 

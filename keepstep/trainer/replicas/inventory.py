@@ -1,4 +1,4 @@
-"""List a rank's replicated state by name and classify what keeps each item equal across ranks."""
+"""List a rank's replicated state by name, and classify each item by how it is kept equal across ranks."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ SAMPLED_ELEMENTS = 64
 
 
 class _Frozen:
-    """Tells a script's write to an untrained parameter, such as a target network's, from corruption.
+    """Distinguishes a script's write to an untrained parameter, such as a target network's, from corruption.
 
-    Writes through `.data` leave the version unchanged, but unlike a memory fault they affect the whole tensor.
+    Writes through `.data` leave the version unchanged, but unlike a memory fault they affect the whole
+    tensor.
     """
 
     def __init__(self, tensor: Tensor) -> None:
@@ -77,7 +78,7 @@ class Inventory:
         self._frozen = {name: _Frozen(one) for name, one in untrained if is_plain(local_part(one))}
 
     def parameter_of(self, name: str) -> str:
-        """The parameter that a tensor of optimizer state belongs to; any other name is returned unchanged."""
+        """Return the parameter that an optimizer state tensor belongs to. Other names are returned unchanged."""
         owner, _, rest = name.partition("/")
         return rest.rpartition("/")[0] if owner in self._protected.optimizers else name
 
@@ -101,6 +102,6 @@ class Inventory:
         }
         for name, owner in self._protected.objects().items():
             if selected(name):
-                data = serialization.to_comparable(stateful.take(owner))
+                data = serialization.to_comparable(stateful.snapshot(owner))
                 table[name] = Entry(zlib.crc32(data), len(data), Kind.UNMANAGED)
         return table

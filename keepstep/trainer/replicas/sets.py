@@ -18,7 +18,7 @@ class ReplicaSets:
         self._encoded = b""
 
     def of(self, rank: int) -> ReplicaSet | None:
-        """The set of `rank`, or None if it has replicas and all ranks of its structure are equal."""
+        """Return the set of `rank`, or None if it has replicas and all ranks with its structure are equal."""
         for fields in json.loads(self._encoded or b"[]"):
             if rank in fields[0]:
                 return ReplicaSet(*map(tuple, fields))
@@ -40,12 +40,12 @@ class ReplicaSets:
         self._encoded = store.get(_SETS)
 
     def publish(self, store: AgentStore) -> None:
-        """Offer the sets to a new generation, before its members meet."""
+        """Publish the sets to a new generation, before its rendezvous."""
         if self._encoded:
             store.set(_SETS, self._encoded)
 
     def adopt(self, store: AgentStore) -> None:
-        """Take the sets from the survivors, after the members have met."""
+        """Read the sets that the survivors published, after the rendezvous."""
         if store.check([_SETS]):
             self._encoded = store.get(_SETS)
 

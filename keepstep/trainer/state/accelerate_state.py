@@ -37,7 +37,7 @@ def protect_accelerators(protected: Protected) -> None:
     registered = {**protected.modules, **protected.optimizers}
 
     def prepared_names(accelerator: Any) -> list[str]:
-        """Orders several accelerators equally in every process."""
+        """Return a sort key that orders accelerators the same way in every process."""
         prepared = [*getattr(accelerator, "_models", ()), *getattr(accelerator, "_optimizers", ())]
         prepared += [getattr(one, name, None) for one in prepared for name in ("module", "optimizer")]
         return sorted(name for name, value in registered.items() if any(value is one for one in prepared))

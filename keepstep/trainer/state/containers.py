@@ -1,6 +1,7 @@
-"""Lists, dicts and what else holds data: copied, and put back into the very objects that the script holds.
+"""Copy containers and restore them in place.
 
-A script often has names of its own for what stands inside a protected dict. It does not know what is protected.
+A script often keeps its own references to objects inside a registered dict, so a restore must preserve their
+identity.
 """
 
 from __future__ import annotations
@@ -20,131 +21,141 @@ IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def is_array(value: Any) -> bool:
-    """Whether ``value`` is a plain numpy array."""
+    """Return whether ``value`` is a plain numpy array."""
     numpy = sys.modules.get("numpy")
     return numpy is not None and type(value) is numpy.ndarray
 
 
-def copied(value: Any) -> Any:
-    """A copy that shares neither containers nor tensors with `value`."""
-    if type(value) in IMMUTABLE:  # the usual case, many times a step
+def copy_state(value: Any) -> Any:
+    """Return a copy that shares neither containers nor tensors with `value`."""
+    if type(value) in IMMUTABLE:  # fast path: taken many times per step
         return value
     if type(value) is tuple and IMMUTABLE.issuperset(map(type, value)):  # Adam's betas
         return value
     if isinstance(value, Tensor):
         return value.detach().clone()
     if isinstance(value, (list, tuple)):
-        items = [copied(item) for item in value]
+        items = [copy_state(item) for item in value]
         if type(value) in (list, tuple):
             return type(value)(items)
         return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
     if isinstance(value, collections.defaultdict):
         return collections.defaultdict(
-            value.default_factory, {key: copied(item) for key, item in value.items()}
+            value.default_factory, {key: copy_state(item) for key, item in value.items()}
         )
     if isinstance(value, dict):
-        items_ = {key: copied(item) for key, item in value.items()}
+        items_ = {key: copy_state(item) for key, item in value.items()}
         return items_ if type(value) is dict else type(value)(items_)
     if type(value) is collections.deque:
-        return collections.deque(map(copied, value), value.maxlen)
+        return collections.deque(map(copy_state, value), value.maxlen)
     if isinstance(value, (set, bytearray, collections.deque)) or hasattr(value, "__array_interface__"):
         return value.copy()
     return value
 
 
-# ---- the objects themselves -----------------------------------------------------------------------
+# ---- in-place restore -----------------------------------------------------------------------------
 
 
-Seats = list[tuple[Any, Any]]
+References = list[tuple[Any, Any]]
 
 
-def seats(value: Any) -> Seats:
-    """Every container within `value`, itself included, and which objects it holds now: for `reseat`."""
-    inside: Iterable[Any]
+def save_references(value: Any) -> References:
+    """Return each container in `value`, including itself, with the objects that it currently references."""
+    children: Iterable[Any]
     if isinstance(value, dict):
-        held: Any = dict(value)
-        inside = held.values()
+        target: Any = dict(value)
+        children = target.values()
     elif isinstance(value, (list, tuple, collections.deque)):
-        held = inside = list(value)
+        target = children = list(value)
     else:
         return []
-    found = [(value, held)]
-    for item in inside:
+    found = [(value, target)]
+    for item in children:
         if type(item) not in IMMUTABLE:
-            found += seats(item)
+            found += save_references(item)
     return found
 
 
-def reseat(found: Seats) -> None:
-    """Give every container the objects back that it held. What these hold themselves is `refill`'s business."""
-    for value, held in found:
+def restore_references(found: References) -> None:
+    """Make each container reference its saved objects again. Use `restore_in_place` to restore their
+    contents.
+    """
+    for value, target in found:
         if not isinstance(value, tuple):
-            _fill(value, held)
+            _set_contents(value, target)
 
 
-def refill(held: Any, state: Any) -> None:
-    """Make a list or dict equal to `state`, which stays as it is; what it holds of the same kind is refilled likewise."""
-    _refill(held, state, {})
+def restore_in_place(target: Any, state: Any) -> None:
+    """Make `target` equal to `state`, reusing nested objects of matching type. `state` is not modified."""
+    _restore_into(target, state, {})
 
 
-def _refill(held: Any, state: Any, taken: dict[int, Any]) -> None:
-    taken[id(held)] = state
-    if isinstance(held, dict):
-        _fill(held, {key: _refilled(held.get(key), item, taken) for key, item in state.items()})
-    elif isinstance(held, (list, collections.deque)):
-        pairs = zip(chain(held, repeat(None)), state, strict=False)
-        _fill(held, [_refilled(old, item, taken) for old, item in pairs])
-    elif isinstance(held, Tensor):
+def _restore_into(target: Any, state: Any, written: dict[int, Any]) -> None:
+    written[id(target)] = state
+    if isinstance(target, dict):
+        _set_contents(
+            target, {key: _restore_or_copy(target.get(key), item, written) for key, item in state.items()}
+        )
+    elif isinstance(target, (list, collections.deque)):
+        pairs = zip(chain(target, repeat(None)), state, strict=False)
+        _set_contents(target, [_restore_or_copy(old, item, written) for old, item in pairs])
+    elif isinstance(target, Tensor):
         with torch.no_grad():
-            held.copy_(state)
-    elif isinstance(held, (set, bytearray)):
-        _fill(held, state)
+            target.copy_(state)
+    elif isinstance(target, (set, bytearray)):
+        _set_contents(target, state)
     else:
-        held[...] = state
+        target[...] = state
 
 
-def _refilled(held: Any, state: Any, taken: dict[int, Any]) -> Any:
-    """What stands for `state` from now on: `held` where it can, else a copy. `taken`: what has been refilled, and with what."""
-    if type(held) is tuple and type(state) is tuple and len(held) == len(state):
-        return tuple(_refilled(old, item, taken) for old, item in zip(held, state, strict=True))
-    if type(held) is type(state) is frozenset and held == state:
-        return held  # walked through as before, which a copy may not be
-    if not _can_hold(held, state):
-        return copied(state)
-    if id(held) in taken and serialization.to_comparable(taken[id(held)]) != serialization.to_comparable(
-        state
-    ):
-        return copied(state)  # one object here, and two at the twin
-    _refill(held, state, taken)
-    return held
+def _restore_or_copy(target: Any, state: Any, written: dict[int, Any]) -> Any:
+    """Return `target` updated to `state` if that is possible, otherwise a copy of `state`.
+
+    `written` maps the ID of each object that was already updated to the state written into it.
+    """
+    if type(target) is tuple and type(state) is tuple and len(target) == len(state):
+        return tuple(_restore_or_copy(old, item, written) for old, item in zip(target, state, strict=True))
+    if type(target) is type(state) is frozenset and target == state:
+        return target  # a copy could have a different iteration order
+    if not _can_restore_into(target, state):
+        return copy_state(state)
+    if id(target) in written and serialization.to_comparable(
+        written[id(target)]
+    ) != serialization.to_comparable(state):
+        return copy_state(state)  # one shared object here, but two different ones on the replica
+    _restore_into(target, state, written)
+    return target
 
 
-def _can_hold(held: Any, state: Any) -> bool:
-    if type(held) is not type(state) or type(held) in IMMUTABLE:
+def _can_restore_into(target: Any, state: Any) -> bool:
+    if type(target) is not type(state) or type(target) in IMMUTABLE:
         return False
-    if isinstance(held, collections.deque):
-        return bool(held.maxlen == state.maxlen)
-    if isinstance(held, (dict, list, set, bytearray)):
+    if isinstance(target, collections.deque):
+        return bool(target.maxlen == state.maxlen)
+    if isinstance(target, (dict, list, set, bytearray)):
         return True
-    if isinstance(held, Tensor):
-        own = _is_own(held) and held.device.type == state.device.type
+    if isinstance(target, Tensor):
+        writable = _is_writable(target) and target.device.type == state.device.type
     else:
-        flags = getattr(held, "flags", None)  # of a numpy array
-        own = getattr(flags, "owndata", False) and getattr(flags, "writeable", False)
-    return bool(own and (held.shape, held.dtype) == (state.shape, state.dtype))
+        flags = getattr(target, "flags", None)  # of a numpy array
+        writable = getattr(flags, "owndata", False) and getattr(flags, "writeable", False)
+    return bool(writable and (target.shape, target.dtype) == (state.shape, state.dtype))
 
 
-def _is_own(tensor: Tensor) -> bool:
-    """Whether it may be written: weights are the optimizer's, and a view shows data that may be anybody's."""
+def _is_writable(tensor: Tensor) -> bool:
+    """Return whether `tensor` is safe to overwrite. Weights belong to the optimizer, and a view aliases other
+    data.
+    """
     if type(tensor) is not Tensor or tensor.requires_grad or tensor.is_inference():
         return False
     return tensor.layout is torch.strided and tensor.untyped_storage().nbytes() == tensor.nbytes
 
 
-def _fill(container: Any, content: Any) -> None:
-    """By the methods that its kind has."""
+def _set_contents(container: Any, content: Any) -> None:
+    """Replace the contents of `container`."""
     if isinstance(container, set):
-        # What stays keeps its place: a set that is filled anew, or resized by `update`, may be walked through otherwise.
+        # Leave common items in place: refilling a set, or resizing it with `update`, can change its iteration
+        # order.
         for item in container.difference(content):
             container.discard(item)
         for item in content:

@@ -1,7 +1,7 @@
-"""Digests of tensors over dtype, shape and bytes: to compare ranks and runs without their bytes.
+"""Tensor digests, for comparing ranks and runs without transferring the data.
 
-CPU tensors are hashed whole. CUDA tensors are reduced to a checksum on the device, and only that is hashed, so
-digests are comparable only between tensors on the same kind of device.
+CPU tensors are hashed in full. CUDA tensors are reduced to a checksum on the device, and only that is hashed,
+so digests are comparable only between tensors on the same type of device.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from keepstep.trainer.replicas.checksums import checksums, is_plain
 from keepstep.trainer.state.tensors import local_part
 
 _DIGEST_BYTES = 16
-_CHUNK_BYTES = 64 << 20  # bounds the copy of a tensor that lies on a device or is not contiguous
+_CHUNK_BYTES = 64 << 20  # limits the size of each copy from a device
 
 
 def digest(tensor: Tensor) -> str:
-    """32 hex characters over dtype, local shape and the local part's bytes in logical order."""
+    """Return a hash (32 hex characters) of the dtype, local shape and local bytes in logical order."""
     return digests({"": tensor})[""]
 
 
 def device_checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """Checksums of the plain CUDA tensors among these, with one small copy to the host."""
+    """Return checksums of the plain CUDA tensors in `tensors`, using one small device-to-host copy."""
     on_device = {name: tensor for name, tensor in tensors.items() if tensor.is_cuda and is_plain(tensor)}
     return checksums({name: tensor.resolve_conj().resolve_neg() for name, tensor in on_device.items()})
 
@@ -43,14 +43,14 @@ def _digest(part: Tensor, checksum: int | None) -> str:
 
 
 def _add_bytes(hasher: hashlib.blake2b, flat: Tensor) -> None:
-    """Hash the memory of a flat tensor, without a copy when it lies on the host."""
+    """Hash the memory of a flat tensor. A CPU tensor is not copied."""
     host = flat.to("cpu").resolve_conj().resolve_neg()
     size_bytes = host.numel() * host.element_size()
     hasher.update((ctypes.c_char * size_bytes).from_address(host.data_ptr()))
 
 
 def digests(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    """`digest` of each tensor."""
+    """Return the `digest` of each tensor."""
     with torch.no_grad():
         parts = {name: local_part(tensor) for name, tensor in tensors.items()}
         sums = device_checksums(parts)
@@ -58,7 +58,7 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def combined(digests_: Mapping[str, str]) -> str:
-    """One digest over names and digests, whatever their order."""
+    """Combine named digests into one that does not depend on their order."""
     hasher = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for name in sorted(digests_):
         hasher.update(f"{name}={digests_[name]}\n".encode())

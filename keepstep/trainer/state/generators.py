@@ -1,6 +1,6 @@
-"""Host random number generators <-> bytes: torch's default, Python's, numpy's (when loaded), others given.
+"""Serialize and restore host random number generators: those of torch, `random` and numpy, and explicit ones.
 
-A sampler, an augmentation or dropout may draw from any of them. Device generators are not kept here.
+Samplers, augmentations and dropout may draw from any of them. Device generators are not handled here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def set_host_state(state: Mapping[str, Any]) -> None:
 
 
 def capture(generators: Sequence[Any] = ()) -> bytes:
-    """The state of all host generators and of `generators`, about 12 KB."""
+    """Serialize the global host generators and `generators` (about 12 KB)."""
     host = host_state()
     return serialization.to_bytes(
         {
@@ -48,12 +48,12 @@ def capture(generators: Sequence[Any] = ()) -> bytes:
 
 
 def restore(captured: bytes, generators: Sequence[Any] = ()) -> None:
-    """Put back what `capture` returned. Raises UsageError when the generators are not the same ones."""
+    """Restore a result of `capture`. Raises UsageError if the number of generators differs."""
     states = serialization.from_bytes(captured)
     if len(states["others"]) != len(generators):
         raise UsageError(
-            f"the data loader has {len(generators)} random generators of its own, its record {len(states['others'])}: "
-            "build the same loader in every process"
+            f"The data loader has {len(generators)} random generators, but its saved state has "
+            f"{len(states['others'])}. Build the same loader in every process."
         )
     set_host_state({**states, "random": states["python"]})
     for generator, state in zip(generators, states["others"], strict=True):
@@ -61,12 +61,12 @@ def restore(captured: bytes, generators: Sequence[Any] = ()) -> None:
 
 
 def capture_each(generators: Sequence[Any]) -> bytes:
-    """The state of `generators` alone; empty when there are none."""
+    """Serialize only `generators`. The result is empty if there are none."""
     return serialization.to_bytes([state_of(generator) for generator in generators]) if generators else b""
 
 
 def restore_each(captured: bytes, generators: Sequence[Any]) -> None:
-    """Put back what `capture_each` returned."""
+    """Restore a result of `capture_each`."""
     for generator, state in zip(
         generators, serialization.from_bytes(captured) if captured else (), strict=True
     ):
@@ -74,7 +74,7 @@ def restore_each(captured: bytes, generators: Sequence[Any]) -> None:
 
 
 def is_generator(value: Any) -> bool:
-    """True for objects whose state `capture` can keep."""
+    """Return whether `value` is a generator whose state can be saved."""
     if isinstance(value, (torch.Generator, random.Random)):
         return not isinstance(value, random.SystemRandom)
     numpy = sys.modules.get("numpy")
@@ -82,7 +82,7 @@ def is_generator(value: Any) -> bool:
 
 
 def state_of(generator: Any) -> Any:
-    """The state of one generator object (see `is_generator`)."""
+    """Return the state of one generator (see `is_generator`)."""
     if isinstance(generator, torch.Generator):
         return generator.get_state()
     if isinstance(generator, random.Random):
@@ -93,7 +93,7 @@ def state_of(generator: Any) -> Any:
 
 
 def set_state_of(generator: Any, state: Any) -> None:
-    """Put back what `state_of` returned."""
+    """Restore a result of `state_of`."""
     if isinstance(generator, torch.Generator):
         generator.set_state(state)
     elif isinstance(generator, random.Random):

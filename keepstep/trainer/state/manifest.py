@@ -1,6 +1,6 @@
-"""What a rank's state consists of, part by part: sizes, names, which bytes, and digests to hold against twins'.
+"""Summarize a rank's state by category: sizes, tensor names, shard identities and digests.
 
-Names are bounded to the largest tensors. It does not know where twins are: equal identities say so.
+Only the largest tensors are listed by name. Parts with equal identities on different ranks are replicas.
 """
 
 from __future__ import annotations
@@ -18,21 +18,26 @@ from keepstep.core.types import StatePart
 from keepstep.trainer.state import serialization, stateful
 from keepstep.trainer.state.fingerprint import combined, digest, digests
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.state.shard import held
+from keepstep.trainer.state.shard import shard_signature
 from keepstep.trainer.state.tensors import in_memory_order, local_part
 
-REST = "random state and place in the data"
-MOST_NAMES = 24
+OTHER_RANK_STATE = "random state and place in the data"
+MAX_NAMES = 24
 SAMPLED_BYTES = 64 << 10
 
 
 class Manifest:
-    """The state of this rank at one moment, sorted by part. `own_buffers`: those that differ per rank."""
+    """A snapshot of this rank's state, grouped into parts.
+
+    Args:
+        own_buffers: Names of the buffers that differ between ranks.
+        record_bytes: Size of this rank's state record.
+        replica_set: Distinguishes replica sets that have the same structure.
+    """
 
     def __init__(
         self, protected: Protected, own_buffers: Collection[str], record_bytes: int = 0, replica_set: str = ""
     ) -> None:
-        """`record_bytes`: size of this rank's record. `replica_set`: tells apart sets of the same structure."""
         self._replica_set = replica_set
         self._protected = protected
         self._record_bytes = record_bytes
@@ -56,16 +61,19 @@ class Manifest:
         return OPTIMIZER if name.partition("/")[0] in self._protected.optimizers else PARAMETERS
 
     def parts(self) -> tuple[StatePart, ...]:
-        """The parts, replicated ones first."""
-        held_parameters = {name: held(tensor) for name, tensor in self._parts.get(PARAMETERS, {}).items()}
+        """Return the parts, replicated ones first."""
+        parameter_shards = {
+            name: shard_signature(tensor) for name, tensor in self._parts.get(PARAMETERS, {}).items()
+        }
         found = []
         for part, tensors in self._parts.items():
-            told = {name: held(tensor) for name, tensor in tensors.items()}
+            descriptions = {name: shard_signature(tensor) for name, tensor in tensors.items()}
             if part == OPTIMIZER:  # its tensors may be plain while the parameters are sharded
-                told = {
-                    name: f"{text} of {held_parameters.get(_parameter(name))}" for name, text in told.items()
+                descriptions = {
+                    name: f"{text} of {parameter_shards.get(_parameter(name))}"
+                    for name, text in descriptions.items()
                 }
-            found.append(self._part(part, told, {name: local_part(t) for name, t in tensors.items()}))
+            found.append(self._part(part, descriptions, {name: local_part(t) for name, t in tensors.items()}))
         packed = self._packed_values()
         if packed:
             found = [part for part in found if part.part != VALUES]
@@ -75,18 +83,22 @@ class Manifest:
         return tuple(found)
 
     def _part(
-        self, part: str, told: Mapping[str, str], tensors: Mapping[str, Tensor], more: Mapping[str, int] = {}
+        self,
+        part: str,
+        descriptions: Mapping[str, str],
+        tensors: Mapping[str, Tensor],
+        extra_bytes: Mapping[str, int] = {},
     ) -> StatePart:
         hasher = hashlib.blake2b(b"" if part == PER_RANK else self._replica_set.encode(), digest_size=16)
-        for name in sorted(told):
-            hasher.update(f"{name} {told[name]}\n".encode())
-        sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(more)
+        for name in sorted(descriptions):
+            hasher.update(f"{name} {descriptions[name]}\n".encode())
+        sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(extra_bytes)
         dtypes: Counter[str] = Counter()
         for tensor in tensors.values():
             dtypes[str(tensor.dtype).removeprefix("torch.")] += tensor.nbytes
-        if more:
-            dtypes["other"] += sum(more.values())
-        largest = sorted(sizes, key=lambda name: (-sizes[name], name))[:MOST_NAMES]
+        if extra_bytes:
+            dtypes["other"] += sum(extra_bytes.values())
+        largest = sorted(sizes, key=lambda name: (-sizes[name], name))[:MAX_NAMES]
         return StatePart(
             part=part,
             identity=hasher.hexdigest(),
@@ -97,18 +109,18 @@ class Manifest:
         )
 
     def _per_rank(self) -> StatePart:
-        """What only this rank knows: the same things at every rank, though never the same bytes."""
-        more = {
+        """Describe the per-rank state. Its identity is equal across ranks, but its contents are not."""
+        extra_bytes = {
             name: sum(map(len, serialization.to_segments(stateful.view(value))))
             for name, value in self._protected.per_rank.items()
         }
-        told = {name: str(tuple(tensor.shape)) for name, tensor in self._own.items()} | dict.fromkeys(
-            more, ""
+        descriptions = {name: str(tuple(tensor.shape)) for name, tensor in self._own.items()} | dict.fromkeys(
+            extra_bytes, ""
         )
-        named = sum(more.values()) + sum(tensor.nbytes for tensor in self._own.values())
+        named = sum(extra_bytes.values()) + sum(tensor.nbytes for tensor in self._own.values())
         if self._record_bytes > named:
-            more[REST] = self._record_bytes - named
-        return self._part(PER_RANK, told, self._own, more)
+            extra_bytes[OTHER_RANK_STATE] = self._record_bytes - named
+        return self._part(PER_RANK, descriptions, self._own, extra_bytes)
 
     def _packed_values(self) -> bytes:
         shared: dict[str, Any] = self._protected.values()
@@ -118,21 +130,21 @@ class Manifest:
         return serialization.to_comparable(shared) if any(shared.values()) else b""
 
     def trained_digest(self) -> str:
-        """A digest of the trained parameters that replicas share, long tensors by their ends."""
+        """Return a digest of the replicated trained parameters. Large tensors are sampled at both ends."""
         sampled: dict[str, Tensor] = {}
         for name, tensor in self._protected.parameters().items():
             if name not in self._protected.diverged.names:
-                sampled |= _ends(name, in_memory_order(local_part(tensor)))
+                sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
         return combined(digests(sampled))
 
     def digests(self) -> dict[str, str]:
-        """A digest of each part that twins share, long tensors by their ends."""
+        """Return a digest of each replicated part. Large tensors are sampled at both ends."""
         found = {}
         with torch.no_grad():
             for part, tensors in self._parts.items():
                 sampled: dict[str, Tensor] = {}
                 for name, tensor in tensors.items():
-                    sampled |= _ends(name, in_memory_order(local_part(tensor)))
+                    sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
                 found[part] = combined(digests(sampled))
         packed = self._packed_values()
         if packed:
@@ -141,7 +153,7 @@ class Manifest:
         return found
 
 
-def _ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
+def _sample_ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
     flat = tensor.reshape(-1)
     count = max(1, SAMPLED_BYTES // max(1, flat.element_size()))
     if flat.numel() <= 2 * count:
@@ -150,5 +162,5 @@ def _ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
 
 
 def _parameter(name: str) -> str:
-    """The parameter that a tensor of optimizer state belongs to."""
+    """Return the name of the parameter that an optimizer state tensor belongs to."""
     return name.partition("/")[2].rpartition("/")[0]

@@ -1,8 +1,6 @@
-"""What one optimizer holds besides its parameters: group values, and state made for a copy to be received.
+"""Save and restore optimizer hyperparameters, and allocate optimizer state to match a replica's.
 
-Makes the optimizers' state here have the tensors that a twin's has, so that a copy can be received in place.
-
-It only creates and drops: what the new tensors hold comes with the copy.
+State tensors are only created or dropped here. The state transfer then fills them in place.
 """
 
 from __future__ import annotations
@@ -15,45 +13,50 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
-from keepstep.trainer.state.containers import IMMUTABLE, copied
+from keepstep.trainer.state.containers import IMMUTABLE, copy_state
 from keepstep.trainer.state.tensors import dtype_named, in_memory_order, local_part
 
 
-def parts(name: str, optimizer: Optimizer) -> dict[str, Optimizer]:
-    """What holds the state of an optimizer, by name: where it wraps another, that one, and itself if it has more.
+def optimizer_parts(name: str, optimizer: Optimizer) -> dict[str, Optimizer]:
+    """Return the optimizers that hold the state of `optimizer`, by name.
 
-    Raises UsageError when a wrapper's `state_dict()` has something that is in no `state` and no parameter group.
+    For a wrapper, these are the inner optimizer and, if it has separate state, the wrapper itself.
+
+    Raises:
+        UsageError: If a wrapper's `state_dict()` has an entry that is in neither `state` nor `param_groups`.
     """
     inner = getattr(optimizer, "optimizer", None)
     if not isinstance(inner, Optimizer):
         return {name: optimizer}
-    shares = getattr(optimizer, "state", inner.state) is inner.state  # accelerate's does
-    _refuse_more(name, optimizer, inner, shares=shares)
-    own = {} if shares else {f"{name}.{type(optimizer).__name__}": optimizer}  # Lookahead's slow weights
-    return parts(name, inner) | own
+    shares_state = getattr(optimizer, "state", inner.state) is inner.state  # true for Accelerate's wrapper
+    _check_wrapper_state(name, optimizer, inner, shares_state=shares_state)
+    own = (
+        {} if shares_state else {f"{name}.{type(optimizer).__name__}": optimizer}
+    )  # Lookahead's slow weights
+    return optimizer_parts(name, inner) | own
 
 
-def _refuse_more(name: str, wrapper: Optimizer, inner: Optimizer, *, shares: bool) -> None:
+def _check_wrapper_state(name: str, wrapper: Optimizer, inner: Optimizer, *, shares_state: bool) -> None:
     if type(wrapper).state_dict is Optimizer.state_dict:
-        return  # its state and groups, nothing else
+        return  # the default contains only state and param_groups
     known = inner.state_dict().keys()
     try:
-        kept = wrapper.state_dict()
+        wrapper_state = wrapper.state_dict()
     except AttributeError:
-        return  # it never called Optimizer.__init__, which older versions of PyTorch forgave: it cannot be asked
-    for key, value in kept.items():
-        if key in known or (isinstance(value, Mapping) and (not shares or value.keys() == known)):
+        return  # it skipped Optimizer.__init__, which older PyTorch allowed, so it cannot be checked
+    for key, value in wrapper_state.items():
+        if key in known or (isinstance(value, Mapping) and (not shares_state or value.keys() == known)):
             continue
         raise UsageError(
-            f"run.protect({name}=...): {type(wrapper).__name__} keeps {key!r} beside the state of the "
-            f"{type(inner).__name__} in it, and it would be lost: keep it in param_groups, or leave it out of "
-            "state_dict() if it never changes"
+            f"run.protect({name}=...): {type(wrapper).__name__} stores {key!r} outside the state of "
+            f"the wrapped {type(inner).__name__}, so it cannot be restored. Store it in param_groups, "
+            "or omit it from state_dict() if it never changes."
         )
 
 
 def group_values(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Copies of everything in `param_groups` but the parameters."""
-    immutable = IMMUTABLE  # at every step, and nearly all are immutable
+    """Return a copy of `param_groups` without the parameters."""
+    immutable = IMMUTABLE  # runs at every step; nearly all values are immutable
     found = []
     for group in optimizer.param_groups:
         values = dict(group)
@@ -62,26 +65,26 @@ def group_values(optimizer: Optimizer) -> list[dict[str, Any]]:
             if type(value) not in immutable and not (
                 type(value) is tuple and immutable.issuperset(map(type, value))  # Adam's betas
             ):
-                values[key] = copied(value)
+                values[key] = copy_state(value)
         found.append(values)
     return found
 
 
 def load_group(group: dict[str, Any], saved: Mapping[str, Any]) -> None:
-    """Put one group's values back; tensors are written in place."""
+    """Restore the hyperparameters of one group. Tensors are written in place."""
     for key in [key for key in group if key != "params" and key not in saved]:
         del group[key]
     for key, value in saved.items():
-        held = group.get(key)
-        if isinstance(held, Tensor) and isinstance(value, Tensor) and held.shape == value.shape:
+        current = group.get(key)
+        if isinstance(current, Tensor) and isinstance(value, Tensor) and current.shape == value.shape:
             with torch.no_grad():
-                held.copy_(value)  # a learning rate in a tensor: compiled code holds the very object
+                current.copy_(value)  # compiled code keeps a reference to a tensor learning rate
         else:
-            group[key] = copied(value)
+            group[key] = copy_state(value)
 
 
 class ParamGroups:
-    """An optimizer's hyperparameters as an object with a state dict."""
+    """Exposes an optimizer's hyperparameters through `state_dict` and `load_state_dict`."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
@@ -97,7 +100,7 @@ class ParamGroups:
 def new_state(
     group: Mapping[str, Any], parameter: Tensor, key: str, dtype: str, shape: tuple[int, ...]
 ) -> Tensor:
-    """An uninitialised-by-anyone state tensor as the optimizer itself would have made it."""
+    """Allocate a zeroed state tensor with the layout and device that the optimizer would use."""
     wanted = dtype_named(dtype)
     if tuple(in_memory_order(local_part(parameter)).shape) == tuple(shape) and key != "step":
         return torch.zeros_like(parameter, dtype=wanted, requires_grad=False)
@@ -106,18 +109,18 @@ def new_state(
     return torch.zeros(shape, dtype=wanted, device=device)
 
 
-Shape = tuple[str, tuple[int, ...]]  # dtype's name and shape of the local part, dimensions in memory order
+Shape = tuple[str, tuple[int, ...]]  # dtype name and local shape, with dimensions in memory order
 
 
 def fits(tensor: Tensor, shape: Shape) -> bool:
-    """Whether `tensor`, a local part in memory order, is as its twin."""
+    """Return whether `tensor`, a local shard in memory order, has this dtype and shape."""
     return tensor.shape == shape[1] and tensor.dtype is dtype_named(shape[0])
 
 
 def fit_state(
     optimizers: Mapping[str, Optimizer], names: Mapping[int, str], spec: Mapping[str, Shape]
 ) -> None:
-    """Drop what `spec` has not or has otherwise, and create what is missing. `names`: id(parameter) -> name."""
+    """Drop and create state tensors until they match `spec`. `names` maps id(parameter) to its name."""
     owned = {
         f"{owner}/{names[id(parameter)]}": (optimizer, group, parameter)
         for owner, optimizer in optimizers.items()
@@ -126,36 +129,38 @@ def fit_state(
     }
     wanted = _keys(spec, owned)
     for prefix, (optimizer, group, parameter) in owned.items():
-        held, keys = optimizer.state.get(parameter, {}), wanted[prefix]
-        for key in [key for key, value in held.items() if isinstance(value, Tensor)]:
-            if key not in keys or not fits(in_memory_order(local_part(held[key])), spec[f"{prefix}/{key}"]):
-                del held[key]
+        current, keys = optimizer.state.get(parameter, {}), wanted[prefix]
+        for key in [key for key, value in current.items() if isinstance(value, Tensor)]:
+            if key not in keys or not fits(
+                in_memory_order(local_part(current[key])), spec[f"{prefix}/{key}"]
+            ):
+                del current[key]
         for key in keys:
-            if key not in held:
-                held[key] = new_state(group, parameter, key, *spec[f"{prefix}/{key}"])
-        if held:
-            optimizer.state[parameter] = held
+            if key not in current:
+                current[key] = new_state(group, parameter, key, *spec[f"{prefix}/{key}"])
+        if current:
+            optimizer.state[parameter] = current
         else:
             optimizer.state.pop(parameter, None)
 
 
-def refuse_other_shapes(own: Mapping[str, Tensor], spec: Mapping[str, Shape]) -> None:
-    """Raise UsageError for the first tensor that a copy of its twin would not fit into."""
+def check_shapes(own: Mapping[str, Tensor], spec: Mapping[str, Shape]) -> None:
+    """Raise UsageError for the first tensor whose shape or dtype differs from the replica's."""
     for name, shape in spec.items():
         if name in own and not fits(own[name], shape):
             raise UsageError(
-                f"{name} is {tuple(own[name].shape)} {own[name].dtype} here and {tuple(shape[1])} {shape[0]} at its twin: "
-                "the script must build the same model in every process"
+                f"{name} is {tuple(own[name].shape)} {own[name].dtype} on this worker but "
+                f"{tuple(shape[1])} {shape[0]} on its replica. Build the same model in every process."
             )
 
 
 def _keys(spec: Iterable[str], prefixes: Iterable[str]) -> dict[str, list[str]]:
-    """The names of `spec` that are a prefix, "/" and a key, by prefix. Each name is looked at once: there are thousands."""
+    """Group the "prefix/key" names in `spec` by prefix, in a single pass because there can be thousands."""
     found: dict[str, list[str]] = {prefix: [] for prefix in prefixes}
     for name in spec:
-        cut = name.find("/")
-        while cut >= 0:
-            if name[:cut] in found:
-                found[name[:cut]].append(name[cut + 1 :])
-            cut = name.find("/", cut + 1)
+        slash = name.find("/")
+        while slash >= 0:
+            if name[:slash] in found:
+                found[name[:slash]].append(name[slash + 1 :])
+            slash = name.find("/", slash + 1)
     return found

@@ -1,6 +1,7 @@
-"""What the optimizers' parameters are called: as the modules call them, also when these have them no longer.
+"""Name optimizer parameters after their modules, even once a module no longer holds them.
 
-Tensor parallelism inside DDP takes its parameters out of the module at the first forward; the optimizer keeps them.
+Tensor parallelism inside DDP removes the parameters from the module in the first forward pass, but the
+optimizer keeps them.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from keepstep.trainer.state.tensors import storage_key
 
 
 class ParameterNames:
-    """Remembers each parameter with the name that a module once had for it."""
+    """A cache of the name that each parameter had in its module."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[Tensor, str]] = {}
@@ -22,9 +23,10 @@ class ParameterNames:
     def of(
         self, parameters: Iterable[tuple[str, Tensor]], modules: Mapping[str, nn.Module]
     ) -> dict[int, str]:
-        """id(parameter) -> name: the module's where one holds, or once held, the object or its bytes.
+        """Map id(parameter) to its name in the module that holds, or once held, the parameter or its storage.
 
-        `parameters`: with a name to fall back on.
+        Args:
+            parameters: Pairs of a fallback name and a parameter.
         """
         parameters = list(parameters)
         if all(self._is_known(one) for _, one in parameters):
@@ -32,19 +34,19 @@ class ParameterNames:
         by_id: dict[int, str] = {}
         by_storage: dict[tuple[Any, ...], str] = {}
         for prefix, module in modules.items():
-            for name, held in module.named_parameters(prefix):
-                by_id.setdefault(id(held), name)
-                by_storage.setdefault(storage_key(held), name)
+            for name, candidate in module.named_parameters(prefix):
+                by_id.setdefault(id(candidate), name)
+                by_storage.setdefault(storage_key(candidate), name)
         names: dict[int, str] = {}
         known: dict[int, tuple[Tensor, str]] = {}
         for fallback, parameter in parameters:
             key = id(parameter)
-            own = by_id.get(key) or by_storage.get(storage_key(parameter))
-            if own is None and key in self._known and self._known[key][0] is parameter:
-                own = self._known[key][1]
-            if own is not None:
-                known[key] = (parameter, own)
-            names[key] = own or fallback
+            module_name = by_id.get(key) or by_storage.get(storage_key(parameter))
+            if module_name is None and key in self._known and self._known[key][0] is parameter:
+                module_name = self._known[key][1]
+            if module_name is not None:
+                known[key] = (parameter, module_name)
+            names[key] = module_name or fallback
         self._known = known
         return names
 

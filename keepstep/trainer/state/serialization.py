@@ -1,9 +1,7 @@
-"""The state of a user's objects as bytes and tensors, and back, exactly and without pickle.
+"""Lossless serialization of user state to bytes and tensors, without pickle.
 
-Data only: what a value does (functions, generators, objects with code) is refused by its path, never
-guessed. The bytes' layout stands in `values_format`.
-
-Packed values back into objects: a table of what each tag becomes. It trusts no number that it reads.
+Only data is supported. Functions, generators and arbitrary objects are rejected with their path in the value.
+The decoder does not trust the offsets and lengths that it reads. See `value_format` for the byte layout.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from keepstep.trainer.state.value_format import (
 
 
 class Reader:
-    """Rebuilds values from the text's tree, the raw bytes and the tensors."""
+    """Decodes values from the JSON tree, the raw bytes and the tensor list."""
 
     def __init__(self, blobs: memoryview, tensors: Sequence[torch.Tensor]) -> None:
         self.blobs = blobs
@@ -95,7 +93,7 @@ def _decode_tensor(reader: Reader, tree: list[Any]) -> torch.Tensor:
         if tensor.numel():
             raise ValueError("a tensor's bytes are missing")
     else:
-        # a copy: writable, and aligned, which the packed bytes are not
+        # Copy, because the serialized bytes are read-only and may be unaligned.
         tensor = torch.frombuffer(bytearray(raw), dtype=torch.uint8).view(dtype).reshape(shape)
     if device_type:
         accelerator = torch.accelerator.current_accelerator(check_available=True)
@@ -108,10 +106,10 @@ def _decode_tensor(reader: Reader, tree: list[Any]) -> torch.Tensor:
 
 
 def _numpy_dtype(name: str) -> Any:
-    import numpy  # what was packed from numpy needs numpy here as well
+    import numpy  # needed only if the value contains numpy data
 
-    if not NUMPY_DTYPE.fullmatch(name):  # numpy's own grammar for dtypes is far wider, and evaluates text
-        raise ValueError(f"{name!r:.40} is no plain dtype")
+    if not NUMPY_DTYPE.fullmatch(name):  # numpy accepts far more dtype strings, and evaluates some
+        raise ValueError(f"unsupported dtype {name!r:.40}")
     return numpy.dtype(name)
 
 
@@ -121,7 +119,7 @@ def _decode_array(reader: Reader, tree: list[Any]) -> Any:
     _, name, shape, order, offset, length = tree
     dtype = _numpy_dtype(name)
     if math.prod(shape) * dtype.itemsize != length:
-        raise ValueError("an array's bytes do not fill its shape")
+        raise ValueError("an array's size does not match its shape")
     out = numpy.empty(shape, dtype=dtype, order=order)
     if length:
         out.reshape(-1, order=order)[...] = numpy.frombuffer(reader.blob(offset, length), dtype=dtype)
@@ -165,15 +163,15 @@ _DECODERS: dict[str, Callable[[Reader, list[Any]], Any]] = {
 
 
 _MAX_DEPTH = 200
-_JSON_INT = 1 << 63  # larger ints go as hexadecimal: decimal text is slow, and of limited length in Python
+_JSON_INT = 1 << 63  # larger ints are written in hex: decimal conversion is slow and length-limited
 
 _SORTABLE = {int, str, bytes}
 
-_text_of = json.JSONEncoder(check_circular=False, allow_nan=False, separators=(",", ":")).encode
+_to_json = json.JSONEncoder(check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
 
 class UnpackableError(UsageError):
-    """A value that is no data. `path` says where it stands ("scheduler.lr_lambdas[0]"), `type_name` what it is."""
+    """A value that cannot be serialized. `path` locates it, for example "scheduler.lr_lambdas[0]"."""
 
     def __init__(self, path: str, type_name: str) -> None:
         super().__init__(f"{path or 'value'}: {type_name}")
@@ -182,19 +180,19 @@ class UnpackableError(UsageError):
 
 
 def pack(value: Any) -> tuple[bytes, list[torch.Tensor]]:
-    """The value as bytes that refer to the listed tensors by index; the tensors are not copied.
+    """Serialize `value` to bytes that refer to the returned tensors by index. The tensors are not copied.
 
-    Equal objects that were one object become several; tensors stay one. Raises UnpackableError.
+    Shared references are preserved only for tensors. Raises UnpackableError.
     """
     return _pack(value, inline=False)
 
 
 def unpack(data: Segment, tensors: Sequence[torch.Tensor]) -> Any:
-    """What `pack` was given, around these very tensors. Raises WireError when the bytes are malformed."""
+    """Deserialize a result of `pack`, using `tensors` without copying. Raises WireError for malformed data."""
     try:
         magic, length = HEAD.unpack_from(data)
         if magic != MAGIC or HEAD.size + length > len(data):
-            raise ValueError("not packed values")
+            raise ValueError("invalid header")
         text = bytes(data[HEAD.size : HEAD.size + length])
         return Reader(memoryview(data)[HEAD.size + length :], tensors).read(json.loads(text))
     except (
@@ -206,38 +204,40 @@ def unpack(data: Segment, tensors: Sequence[torch.Tensor]) -> Any:
         RuntimeError,
         struct.error,
     ) as error:
-        raise WireError(f"packed values are malformed: {type(error).__name__}: {error}") from None
+        raise WireError(f"serialized state is malformed: {type(error).__name__}: {error}") from None
 
 
 def to_bytes(value: Any) -> bytes:
-    """The value as self-contained bytes, tensors included (copied from any device). Raises UnpackableError."""
+    """Serialize `value` to self-contained bytes, copying tensors from any device. Raises UnpackableError."""
     return _pack(value, inline=True)[0]
 
 
 def to_segments(value: Any) -> list[Segment]:
-    """As `to_bytes`, in parts and with tensors detached. Large parts share memory with `value`."""
+    """Like `to_bytes`, but detach tensors and return segments. Large segments share memory with `value`."""
     return _segments(_Writer(inline=True, detach=True), value)
 
 
 def to_comparable(value: Any) -> bytes:
-    """As `to_bytes`, with equal bytes for equal sets, however they are walked through. Not to be read back."""
+    """Like `to_bytes`, but equal sets give equal bytes whatever their iteration order. For comparison only."""
     return _pack(value, inline=True, comparable=True)[0]
 
 
 def from_bytes(data: Segment) -> Any:
-    """What `to_bytes` was given; tensors come back contiguous, on their type of device. Raises WireError."""
+    """Deserialize a result of `to_bytes`. Tensors are contiguous and keep their device type. Raises
+    WireError.
+    """
     return unpack(data, ())
 
 
-# ---- packing ------------------------------------------------------------------------------------------
+# ---- encoding -----------------------------------------------------------------------------------------
 
 
-class _RefusedError(Exception):
-    """This value is no data. Where it stands is found out afterwards, by `_blame`."""
+class _UnsupportedValueError(Exception):
+    """Raised for an unsupported value. `_locate_error` finds its path afterwards."""
 
 
 class _Writer:
-    """Collects raw bytes and tensors while the tree for the text is built."""
+    """Builds the JSON tree and collects the raw bytes and tensors that it refers to."""
 
     def __init__(self, inline: bool, comparable: bool = False, detach: bool = False) -> None:
         self.inline = inline
@@ -275,24 +275,24 @@ class _Writer:
         return offset, length
 
     def sequence(self, tag: str, values: Iterable[Any]) -> list[Any]:
-        self.deeper()
+        self.descend()
         write = self.write
         out = [tag, *[write(value) for value in values]]
         self.depth -= 1
         return out
 
     def pairs(self, head: list[Any], values: Mapping[Any, Any]) -> list[Any]:
-        self.deeper()
+        self.descend()
         for key, value in values.items():
             head.append(self.write(key))
             head.append(self.write(value))
         self.depth -= 1
         return head
 
-    def deeper(self) -> None:
+    def descend(self) -> None:
         self.depth += 1
         if self.depth > _MAX_DEPTH:
-            raise _RefusedError
+            raise _UnsupportedValueError
 
 
 def _pack(value: Any, inline: bool, comparable: bool = False) -> tuple[bytes, list[torch.Tensor]]:
@@ -302,9 +302,9 @@ def _pack(value: Any, inline: bool, comparable: bool = False) -> tuple[bytes, li
 
 def _segments(writer: _Writer, value: Any) -> list[Segment]:
     try:
-        text = _text_of(writer.write(value)).encode()
-    except _RefusedError:
-        raise _blame(value, "", detach=writer.detach) from None
+        text = _to_json(writer.write(value)).encode()
+    except _UnsupportedValueError:
+        raise _locate_error(value, "", detach=writer.detach) from None
     for pending in writer.on_device.values():
         for position, data in zip(pending, device_bytes(list(pending.values())), strict=True):
             writer.blobs[position] = data
@@ -316,7 +316,8 @@ def _encode_int(writer: _Writer, value: int) -> Any:
 
 
 def _encode_float(writer: _Writer, value: float) -> Any:
-    # repr, JSON's way, is exact for finite numbers; a NaN also has bits to keep
+    # JSON uses repr, which is exact for finite numbers. Others are stored as bits to preserve a NaN's
+    # payload.
     return value if value - value == 0.0 else ["f", DOUBLE.pack(value).hex()]
 
 
@@ -344,8 +345,8 @@ def _encode_tuple(writer: _Writer, value: tuple[Any, ...]) -> Any:
 
 
 def _encode_set(writer: _Writer, value: set[Any] | frozenset[Any]) -> Any:
-    items: Iterable[Any] = value  # as it is walked through: a copy filled in that order mostly has it, too
-    if writer.comparable:  # two equal sets may have lived differently, or in processes that hash differently
+    items: Iterable[Any] = value  # iteration order, which a set built in this order usually preserves
+    if writer.comparable:  # the order of equal sets depends on their history and on the hash seed
         kinds = set(map(type, value))
         items = sorted(value, key=None if len(kinds) == 1 and kinds <= _SORTABLE else to_comparable)
     return writer.sequence("e" if type(value) is set else "fe", items)
@@ -355,7 +356,7 @@ def _encode_dict(writer: _Writer, value: dict[Any, Any]) -> Any:
     for key in value:
         if type(key) is not str or not key.isascii():
             return writer.pairs(["d"], value)
-    writer.deeper()
+    writer.descend()
     write = writer.write
     out = {key: write(item) for key, item in value.items()}
     writer.depth -= 1
@@ -366,7 +367,7 @@ def _encode_defaultdict(writer: _Writer, value: defaultdict[Any, Any]) -> Any:
     try:
         name = FACTORY_NAMES[value.default_factory]
     except (KeyError, TypeError):
-        raise _RefusedError from None
+        raise _UnsupportedValueError from None
     return writer.pairs(["dd", name], value)
 
 
@@ -380,7 +381,7 @@ def _encode_tensor(writer: _Writer, value: torch.Tensor) -> Any:
     if writer.detach and (value.requires_grad or type(value) is not torch.Tensor):
         value = value.detach()
     if value.layout is not torch.strided or value.is_quantized or not value.is_leaf:
-        raise _RefusedError
+        raise _UnsupportedValueError
     tag = "P" if type(value) is torch.nn.Parameter else "T"
     if not writer.inline:
         index = writer.indices.setdefault(id(value), len(writer.tensors))
@@ -394,18 +395,18 @@ def _encode_tensor(writer: _Writer, value: torch.Tensor) -> Any:
 
 
 def _encode_numpy(writer: _Writer, value: Any) -> Any:
-    numpy = sys.modules.get("numpy")  # a numpy value exists only where numpy is loaded
+    numpy = sys.modules.get("numpy")  # a numpy value can exist only if numpy is imported
     if numpy is None or not isinstance(value, (numpy.ndarray, numpy.generic)):
-        raise _RefusedError
+        raise _UnsupportedValueError
     if not NUMPY_DTYPE.fullmatch(value.dtype.str):
-        raise _RefusedError
+        raise _UnsupportedValueError
     if type(value) is numpy.ndarray:
         order = "F" if value.flags.fnc else "C"
         raw = value.tobytes(order) if value.nbytes < VIEW_BYTES else value.ravel(order).view("u1").data
         return ["na", value.dtype.str, list(value.shape), order, *writer.blob(raw)]
     if isinstance(value, numpy.generic) and type(value) is value.dtype.type:
         return ["ns", value.dtype.str, *writer.blob(value.tobytes())]
-    raise _RefusedError
+    raise _UnsupportedValueError
 
 
 _ENCODERS: dict[type, Callable[[_Writer, Any], Any]] = {
@@ -432,12 +433,13 @@ _ENCODERS: dict[type, Callable[[_Writer, Any], Any]] = {
 }
 
 
-def _blame(value: Any, path: str, depth: int = 0, detach: bool = False) -> UnpackableError:
-    """The error for a refused value: walks down to the part that cannot be packed."""
+def _locate_error(value: Any, path: str, depth: int = 0, detach: bool = False) -> UnpackableError:
+    """Return an error that gives the path of the unsupported part of `value`."""
     kind = type(value)
     if depth >= _MAX_DEPTH:
         return UnpackableError(
-            path[:60] + "...", f"{kind.__qualname__} nested deeper than {_MAX_DEPTH}, or in itself"
+            path[:60] + "...",
+            f"{kind.__qualname__} that is self-referential or nested deeper than {_MAX_DEPTH}",
         )
     parts: Iterable[tuple[str, Any]] = ()
     if kind in (dict, OrderedDict, defaultdict, Counter):
@@ -452,13 +454,13 @@ def _blame(value: Any, path: str, depth: int = 0, detach: bool = False) -> Unpac
         writer.depth = depth + 1
         try:
             writer.write(part)
-        except _RefusedError:
-            return _blame(part, path + (step if path else step.removeprefix(".")), depth + 1, detach)
+        except _UnsupportedValueError:
+            return _locate_error(part, path + (step if path else step.removeprefix(".")), depth + 1, detach)
     name = kind.__qualname__
     if kind is defaultdict:
         name = f"defaultdict of {getattr(value.default_factory, '__qualname__', value.default_factory)!r}"
     elif kind is torch.Tensor or kind is torch.nn.Parameter:
-        name = f"{name} ({'with a graph: detach it' if not value.is_leaf else value.layout})"
+        name = f"{name} ({'part of an autograd graph; detach it' if not value.is_leaf else value.layout})"
     elif hasattr(value, "dtype"):
         name = f"{name} of {value.dtype}"
     return UnpackableError(path, name)

@@ -1,7 +1,7 @@
-"""One object's state as plain values, taken and put back: schedulers, scalers, generators, dicts.
+"""Snapshot and restore the state of a single registered object.
 
-Anything with state_dict/load_state_dict, any host random generator, and dicts of the user's own
-counters, and lists of data. Values are copies: what happens to the object afterwards does not change them.
+Supports objects with `state_dict` and `load_state_dict`, host random generators, tensors and containers of
+data. A snapshot is a copy, so later changes to the object do not affect it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from torch.optim import Optimizer
 from keepstep.errors import UsageError
 from keepstep.trainer.rank_state import modules
 from keepstep.trainer.state import generators, serialization
-from keepstep.trainer.state.containers import IMMUTABLE, copied, is_array, refill
+from keepstep.trainer.state.containers import IMMUTABLE, copy_state, is_array, restore_in_place
 
-MAX_TENSOR_BYTES = 16 << 20  # of one object: it is copied at every step
+MAX_TENSOR_BYTES = 16 << 20  # per object, because its state is copied at every step
 
 
-def refuse_stateless(name: str, value: Any) -> None:
-    """Raises UsageError, by name, when `value` has no state that could be kept."""
+def check_stateful(name: str, value: Any) -> None:
+    """Raise UsageError if the state of `value` cannot be saved and restored."""
     if isinstance(value, (dict, Tensor)) or is_list_of_data(value) or generators.is_generator(value):
         return
     if type(value) in (deque, set) or is_array(value):
@@ -30,24 +30,28 @@ def refuse_stateless(name: str, value: Any) -> None:
     has = [hasattr(value, method) for method in ("state_dict", "load_state_dict")]
     if not any(has):
         raise UsageError(
-            f"run.protect({name}=...): {type(value).__name__} has no state that could be kept: give it "
-            "state_dict() and load_state_dict(), or protect a dict of its numbers"
+            f"run.protect({name}=...): {type(value).__name__} has no state_dict() and "
+            "load_state_dict(). Implement both, or keep the value in a dict and register that."
         )
     if not all(has):
         missing = "load_state_dict" if has[0] else "state_dict"
         raise UsageError(
-            f"run.protect({name}=...): {type(value).__name__} has no {missing}(): give it one, or protect a dict of its "
-            "numbers"
+            f"run.protect({name}=...): {type(value).__name__} has no {missing}(). Implement it, or "
+            "keep the object's data in a dict and register that."
         )
 
 
 def is_counter(value: Any) -> bool:
-    """Whether this is a tensor that the script changes at any time: weights, and parts of them, only an update does."""
+    """Return whether `value` is a tensor that the script may change at any time, unlike a trainable weight."""
     return type(value) is Tensor and not (value.requires_grad and value.is_leaf)
 
 
 def is_list_of_data(value: Any) -> bool:
-    """Whether a list is kept as a whole, so that it may grow: one of schedulers and the like is a fixed set of objects."""
+    """Return whether `value` is a list of plain data.
+
+    Such a list is registered as one object and may grow. Other lists, such as of schedulers, are registered
+    item by item.
+    """
     return isinstance(value, list) and all(map(_is_data, value))
 
 
@@ -73,7 +77,7 @@ def _is_container(value: Any) -> bool:
 
 
 def view(value: Any) -> Any:
-    """The state of one object, without copying it: valid until the script runs again."""
+    """Return the state of `value` without copying it. The result is valid until the script runs again."""
     if _is_container(value) or isinstance(value, Tensor):
         return value
     if isinstance(value, nn.Module):
@@ -85,20 +89,20 @@ def view(value: Any) -> Any:
     return value.state_dict()
 
 
-def take(value: Any) -> Any:
-    """The state of one object, as copies."""
-    return copied(view(value))
+def snapshot(value: Any) -> Any:
+    """Return a copy of the state of `value`."""
+    return copy_state(view(value))
 
 
-def give(value: Any, state: Any) -> None:
-    """Put `state` back into the very object; `state` stays as it is."""
+def restore(value: Any, state: Any) -> None:
+    """Load `state` into `value` in place. `state` is not modified."""
     if isinstance(value, Tensor):
         with torch.no_grad():
             if value.shape != state.shape:
-                value.resize_(state.shape)  # a copy would be broadcast
+                value.resize_(state.shape)  # otherwise copy_ would broadcast
             value.copy_(state)
     elif _is_container(value):
-        refill(value, state)
+        restore_in_place(value, state)
     elif isinstance(value, nn.Module):
         modules.load_module(value, state)
     elif isinstance(value, Optimizer):
@@ -106,22 +110,23 @@ def give(value: Any, state: Any) -> None:
     elif generators.is_generator(value):
         generators.set_state_of(value, state)
     else:
-        value.load_state_dict(copied(state))
+        value.load_state_dict(copy_state(state))
 
 
-def refuse_unpackable(name: str, state: Any, *, per_rank: bool = False) -> None:
-    """Raises UsageError, by name, when a state holds code or unknown objects, or is too large for every step."""
+def check_serializable(name: str, state: Any, *, per_rank: bool = False) -> None:
+    """Raise UsageError if `state` cannot be serialized or is too large to copy at every step."""
     try:
         _, tensors = serialization.pack(state)
     except serialization.UnpackableError as error:
         where = f"{name}: {error.path} " if error.path else f"{name} "
         raise UsageError(
-            f"{where}holds a {error.type_name}, which cannot be kept: leave it out of state_dict() "
-            "(functions and objects are rebuilt by the script, only their data moves)"
+            f"{where}holds a {error.type_name}, which cannot be serialized. Omit it from state_dict() "
+            "or the registered dict: only data is restored, and the script recreates functions and "
+            "other objects."
         ) from None
     size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
     if size_bytes > MAX_TENSOR_BYTES and not per_rank:
         raise UsageError(
-            f"{name} holds {size_bytes >> 20} MiB of tensors, which would be copied at every step: keep them as buffers "
-            "of an nn.Module and protect that"
+            f"{name} holds {size_bytes >> 20} MiB of tensors, which is too much to copy at every step. "
+            "Make them buffers of an nn.Module and pass that to run.protect()."
         )

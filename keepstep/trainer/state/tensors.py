@@ -1,4 +1,4 @@
-"""Local parts of tensors: what of a (distributed) tensor lies in this process, and who shares its bytes."""
+"""Helpers for the local shards, storage and version counters of tensors and DTensors."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from torch.distributed.tensor import DTensor
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """The bytes that this rank holds, as a detached tensor over the same storage."""
+    """Return this rank's shard as a detached tensor that shares its storage."""
     if isinstance(tensor, DTensor):
         tensor = tensor._local_tensor
-        if hasattr(tensor, "elem"):  # an asynchronous collective's result, waited for by its first use
+        if hasattr(tensor, "elem"):  # the result of an async collective; the first use waits for it
             tensor = tensor.view_as(tensor)
     return tensor.detach()
 
 
 def in_memory_order(tensor: Tensor) -> Tensor:
-    """The tensor with its dimensions permuted as they lie in memory: contiguous for channels_last, no copy."""
+    """Return a view with dimensions permuted into memory order, which makes channels_last contiguous."""
     if tensor.is_contiguous():
         return tensor
     strides = tensor.stride()
@@ -30,7 +30,7 @@ def in_memory_order(tensor: Tensor) -> Tensor:
 
 
 def storage_key(tensor: Tensor) -> tuple[Any, ...]:
-    """Equal for tensors over the same bytes; empty tensors are equal to themselves only."""
+    """Return a key that is equal for tensors that cover the same memory. Each empty tensor has a unique key."""
     part = tensor._local_tensor if isinstance(tensor, DTensor) else tensor
     size = part.nbytes
     if size == 0 or part.is_meta:
@@ -39,7 +39,7 @@ def storage_key(tensor: Tensor) -> tuple[Any, ...]:
 
 
 def version(tensor: Tensor) -> int:
-    """Counts changes in place; -1 for inference tensors, which cannot be watched."""
+    """Return the in-place modification counter, or -1 for an inference tensor, which has none."""
     part = tensor._local_tensor if isinstance(tensor, DTensor) else tensor
     return -1 if part.is_inference() else part._version
 
@@ -48,17 +48,19 @@ _plain_version = operator.attrgetter("_version")
 
 
 def versions(tensors: list[Tensor], *, plain: bool) -> list[int]:
-    """`version` of each. `plain`: none is distributed, which a step that asks twice need not find out again."""
+    """Return the `version` of each tensor. `plain` promises that none is a DTensor, which enables a fast
+    path.
+    """
     if plain:
         try:
             return list(map(_plain_version, tensors))
-        except RuntimeError:  # an inference tensor has none
+        except RuntimeError:  # an inference tensor has no version
             pass
     return [version(tensor) for tensor in tensors]
 
 
 def dtype_named(name: str) -> torch.dtype:
-    """`float32` or `torch.float32`. Raises KeyError for anything else."""
+    """Return the dtype for a name like `float32` or `torch.float32`. Raises KeyError if there is none."""
     dtype = getattr(torch, name.removeprefix("torch."), None)
     if not isinstance(dtype, torch.dtype):
         raise KeyError(name)

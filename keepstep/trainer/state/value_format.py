@@ -1,10 +1,10 @@
-"""What the bytes of packed values look like, for the writing and the reading side.
+"""Constants of the byte format that `serialization` reads and writes.
 
-Layout: magic, length of the text, the text (JSON), then raw bytes that the text points into.
+Layout: magic, length of the JSON text, the JSON text, then the raw bytes that it refers to.
 
-In the text None, bool, small int, finite float, str and dict with str keys are JSON's own; a JSON array
-is always tagged: ["l", ...] is a list, ["t", ...] a tuple, and so on: the table of encoders in `values`
-and that of decoders in `values_reading` name each tag.
+None, bools, small ints, finite floats, strings and dicts with string keys are plain JSON. A JSON array always
+starts with a type tag: ["l", ...] is a list, ["t", ...] a tuple, and so on. The encoder and decoder tables in
+`serialization` list all tags.
 """
 
 from __future__ import annotations

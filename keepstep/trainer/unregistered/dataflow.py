@@ -115,11 +115,11 @@ class Dataflow:
         self.possible_timers = _reachable(self._influence, CLOCK)
 
     def affects_training(self, key: str) -> bool:
-        """Whether the value is used for anything but logging."""
+        """Return whether the value is used for anything but logging."""
         return TRAINING in _reachable(self._influence, key)
 
     def varies(self, key: str) -> bool:
-        """Whether the value is computed from something else that the iteration assigns."""
+        """Return whether the value is computed from something else that the iteration assigns."""
         return any(key in self._data.get(source, ()) for source in self.assigned)
 
     def _key(self, node: ast.AST) -> str:

@@ -26,7 +26,7 @@ LOADER_GENERATOR_FIX = "In the data pipeline, draw from the global torch, random
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """Unregistered state. `location` is the loop's file and line."""
+    """A value that appears to be unregistered state. `location` is the loop's file and line."""
 
     name: str
     location: str

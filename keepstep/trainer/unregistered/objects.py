@@ -47,7 +47,7 @@ _DYNAMIC_ACCESS = frozenset(
 
 
 class Path(NamedTuple):
-    """How a value is reached: an expression, the value's data flow keys, and those of its owners."""
+    """The path to a value: an expression, the value's data flow keys, and those of its owners."""
 
     text: str
     keys: frozenset[str]
@@ -117,7 +117,7 @@ def _names(code: CodeType) -> list[str]:
 
 
 def is_proxy(kind: type) -> bool:
-    """Whether even `isinstance` could run code on objects of this type."""
+    """Return whether even `isinstance` could run code on objects of this type."""
     return kind in weakref.ProxyTypes or any("__class__" in vars(base) for base in kind.__mro__[:-1])
 
 

@@ -1,7 +1,7 @@
-"""A backward behind a block's first update, for the second one's sake: refused as soon as it begins.
+"""Reject a backward pass that runs after a block's first `optimizer.step()`.
 
-What it computes is no part of what the gate has committed: a rank that died in it could not be replaced exactly.
-Looked for only where several optimizers are protected.
+The commit barrier does not cover its gradients, so a rank that failed during it could not be recovered
+exactly. The check applies only if several optimizers are registered.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import torch
 
 from keepstep.trainer.distributed.registry import reject
 
-REFUSAL = (
-    "a backward after optimizer.step() in the same block, for another optimizer: the gate has passed, and a rank that "
-    "died now could not be replaced exactly. Give each update a block of its own, or call every backward before the "
-    "first optimizer.step()."
+LATE_BACKWARD_MESSAGE = (
+    "backward() was called after optimizer.step() in the same `with step` block. The step is already "
+    "committed, so a failure here could not be recovered exactly. Use a separate block for each "
+    "optimizer update, or call every backward() before the first optimizer.step()."
 )
 
 
@@ -24,13 +24,13 @@ def refuse_later_backward(
     committed: Callable[[], bool],
     unsupported: Callable[[str], None] = reject,
 ) -> None:
-    """Call `unsupported` in any backward that reaches one of their parameters while `committed()`."""
+    """Install hooks that call `unsupported` if a parameter receives a gradient while `committed()` is true."""
     if len(optimizers) < 2:
         return
 
-    def arrived(_: torch.Tensor) -> None:
+    def on_gradient(_: torch.Tensor) -> None:
         if committed():
-            unsupported(REFUSAL)
+            unsupported(LATE_BACKWARD_MESSAGE)
 
     parameters = {
         id(parameter): parameter
@@ -40,4 +40,4 @@ def refuse_later_backward(
     }
     for parameter in parameters.values():
         if parameter.is_leaf and parameter.requires_grad:
-            parameter.register_post_accumulate_grad_hook(arrived)
+            parameter.register_post_accumulate_grad_hook(on_gradient)

@@ -1,7 +1,7 @@
-"""What takes part in an update and was not named to `run.protect`: how it is found out and refused.
+"""Reject optimizers and schedulers that affect an update but were not passed to `run.protect`.
 
-A replacement would go on with a momentum, a scale or a learning rate of its own, and nobody would notice. It does not
-know a scheduler that was made ahead of `keepstep.init()`, unless PyTorch has marked its optimizer.
+Otherwise a replacement would silently continue with a different momentum, scale or learning rate. A scheduler
+created before `keepstep.init()` is detected only if PyTorch has marked its optimizer.
 """
 
 from __future__ import annotations
@@ -16,86 +16,97 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from keepstep.errors import UsageError
-from keepstep.trainer.state.optimizers import parts
+from keepstep.trainer.state.optimizers import optimizer_parts
 from keepstep.trainer.state.registry import Protected
 
-REFUSAL = "{what} is not protected: its state would be lost with its rank. Name it: run.protect({name}=...)."
+REFUSAL = (
+    "{what} is not protected: its state would be lost if its rank failed. Register it: "
+    "run.protect({name}=...)."
+)
 
-_schedulers: weakref.WeakSet[LRScheduler] = weakref.WeakSet()  # all that live, since `notice_schedulers()`
+_schedulers: weakref.WeakSet[LRScheduler] = weakref.WeakSet()  # those created since `track_schedulers()`
 
 
 def notice_schedulers() -> None:
-    """Notice each one as it is made: ReduceLROnPlateau leaves no mark, and a second scheduler no second one.
+    """Track schedulers as they are constructed. Scanning the heap instead would take 50 ms.
 
-    To look for them among all objects instead would take 50 ms.
+    PyTorch's mark on the optimizer is not enough: ReduceLROnPlateau sets none, and one mark may stand for
+    several schedulers.
     """
 
     def make(kind: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
-        made = object.__new__(kind)
-        _schedulers.add(made)
-        return made
+        instance = object.__new__(kind)
+        _schedulers.add(instance)
+        return instance
 
     if LRScheduler.__new__ is object.__new__:
         LRScheduler.__new__ = staticmethod(make)  # type: ignore[method-assign, assignment]
 
 
 class Unnamed:
-    """The optimizers and schedulers of a script, held against those that it named. Make it when training begins."""
+    """Checks that the script's optimizers and schedulers are registered. Create it when training starts."""
 
     def __init__(self, protected: Protected) -> None:
-        self._named = dict(protected.optimizers)
+        self._registered = dict(protected.optimizers)
         for name, value in protected.per_rank.items():
             if isinstance(value, Optimizer):
-                self._named |= parts(name, value)
+                self._registered |= optimizer_parts(name, value)
         self._others = [*protected.others.values(), *protected.per_rank.values()]
-        self._kept = _schedulers_within(self._others)
-        kept = set(map(id, self._kept))
-        # Weakly: what only waits for the collector steers nothing any more.
-        self._schedulers = weakref.WeakSet(one for one in _schedulers if id(one) not in kept)
-        self._unproven: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._covered_schedulers = _schedulers_within(self._others)
+        covered = set(map(id, self._covered_schedulers))
+        # Weak references, because a scheduler that only awaits garbage collection has no effect.
+        self._schedulers = weakref.WeakSet(one for one in _schedulers if id(one) not in covered)
+        self._unregistered: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
     def meet(self, optimizer: Optimizer) -> None:
-        """Before an optimizer's first update. Raises UsageError when it, or what steers it, is not protected."""
-        if not any(optimizer is one for one in self._named.values()):
-            named = {id(parameter) for one in self._named.values() for parameter in _parameters(one)}
-            if not all(id(parameter) in named for parameter in _parameters(optimizer)):
+        """Raise UsageError if `optimizer` or its scheduler is not registered. Call before its first update."""
+        if not any(optimizer is one for one in self._registered.values()):
+            registered = {
+                id(parameter) for one in self._registered.values() for parameter in _parameters(one)
+            }
+            if not all(id(parameter) in registered for parameter in _parameters(optimizer)):
                 raise UsageError(REFUSAL.format(what=type(optimizer).__name__, name="optimizer"))
-            self._unproven.add(optimizer)  # a part of a named one, or a second one for the same parameters
-        self._refuse_schedulers(optimizer)
+            self._unregistered.add(optimizer)  # nested in a registered one, or shares its parameters
+        self._check_schedulers(optimizer)
 
     def refuse_states(self) -> None:
-        """Before any update. Raises UsageError when an optimizer that is not named has got a state of its own."""
-        for optimizer in list(self._unproven):
+        """Raise UsageError if an unregistered optimizer has acquired its own state. Call before every update."""
+        for optimizer in list(self._unregistered):
             if self._has_own_state(optimizer):
                 raise UsageError(
                     REFUSAL.format(what=type(optimizer).__name__, name=self._name_for(optimizer))
                 )
 
     def _has_own_state(self, optimizer: Optimizer) -> bool:
-        named = [one.state for one in self._named.values()]
-        if any(optimizer.state is state for state in named):
+        registered = [one.state for one in self._registered.values()]
+        if any(optimizer.state is state for state in registered):
             return False
         return any(
-            entry != {} and not any(state.get(key) is entry for state in named)
+            entry != {} and not any(state.get(key) is entry for state in registered)
             for key, entry in optimizer.state.items()
         )
 
     def _name_for(self, optimizer: Optimizer) -> str:
-        """What the named optimizer that works through this one calls it."""
+        """Return the name of the attribute in which a registered optimizer holds `optimizer`, or a generic
+        name.
+        """
         names = (
-            name for one in self._named.values() for name, value in vars(one).items() if value is optimizer
+            name
+            for one in self._registered.values()
+            for name, value in vars(one).items()
+            if value is optimizer
         )
         return next(names, "second_optimizer")
 
-    def _refuse_schedulers(self, optimizer: Optimizer) -> None:
-        if any(_steers(one, optimizer) for one in self._schedulers):
+    def _check_schedulers(self, optimizer: Optimizer) -> None:
+        if any(_controls(one, optimizer) for one in self._schedulers):
             gc.collect()
             for one in self._schedulers:
-                if _steers(one, optimizer):
+                if _controls(one, optimizer):
                     raise UsageError(REFUSAL.format(what=type(one).__name__, name="scheduler"))
-        # PyTorch marks the optimizer, to warn of calls in the wrong order.
+        # PyTorch sets this mark in order to warn about calls in the wrong order.
         if getattr(optimizer.step, "_wrapped_by_lr_sched", False) and not any(
-            getattr(one, "optimizer", None) is optimizer for one in (*self._others, *self._kept)
+            getattr(one, "optimizer", None) is optimizer for one in (*self._others, *self._covered_schedulers)
         ):
             raise UsageError(REFUSAL.format(what="the learning rate scheduler", name="scheduler"))
 
@@ -104,22 +115,22 @@ def _parameters(optimizer: Optimizer) -> Iterable[Any]:
     return (parameter for group in optimizer.param_groups for parameter in group["params"])
 
 
-def _steers(scheduler: LRScheduler, optimizer: Optimizer) -> bool:
-    """Whether it writes into groups of this optimizer, be it through a wrapper."""
+def _controls(scheduler: LRScheduler, optimizer: Optimizer) -> bool:
+    """Return whether `scheduler` writes to the optimizer's parameter groups, possibly through a wrapper."""
     groups = set(map(id, optimizer.param_groups))
-    steered = getattr(scheduler, "optimizer", None)  # none where its constructor has failed
-    return any(id(group) in groups for group in getattr(steered, "param_groups", ()))
+    target = getattr(scheduler, "optimizer", None)  # missing if its constructor failed
+    return any(id(group) in groups for group in getattr(target, "param_groups", ()))
 
 
 def _schedulers_within(protected: Iterable[Any]) -> list[LRScheduler]:
-    """Protected schedulers, and those whose state goes with that of a protected object that holds them."""
+    """Return the schedulers that are registered directly or held by a registered stateful object."""
     seen: dict[int, Any] = {}
-    waiting = list(protected)
-    while waiting:
-        one = waiting.pop()
+    pending = list(protected)
+    while pending:
+        one = pending.pop()
         if id(one) in seen or isinstance(one, (nn.Module, Optimizer)) or not hasattr(one, "state_dict"):
             continue
         seen[id(one)] = one
         for value in getattr(one, "__dict__", {}).values():
-            waiting += value if isinstance(value, (list, tuple)) else [value]
+            pending += value if isinstance(value, (list, tuple)) else [value]
     return [one for one in seen.values() if isinstance(one, LRScheduler)]

@@ -1,7 +1,8 @@
-"""Weights that the script changes elsewhere than in its update: ahead of the gate, behind the block, or in an aside.
+"""Detect weights that are modified before the commit barrier, after the `with step` block, or in an aside.
 
-A step that is served again would find them changed. Such code mostly writes through `.data`, which no version
-counts: so a few values of a few tensors are kept at each step's start, and compared in the first steps and before a redo.
+A retried step would start from the modified values. Such code usually writes through `.data`, which does not
+increment the version counter. A few tensors are therefore sampled at the start of each step, and the samples
+are compared during the first steps and before a retry.
 """
 
 from __future__ import annotations
@@ -15,80 +16,85 @@ from torch.nn import Parameter
 
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
-from keepstep.trainer.rank_state.recorder import CHANGED_EARLY, REFUSED_STEPS
+from keepstep.trainer.rank_state.recorder import CHANGED_EARLY, STRICT_STEPS
 from keepstep.trainer.state.tensors import in_memory_order, local_part
 
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
-TENSORS = 2  # of each protected module, among its trained ones and among the others
-BYTES = 64  # of each
+SAMPLED_TENSORS = 2  # sampled per registered module, from both its trained and its untrained parameters
+SAMPLE_BYTES = 64  # per sampled tensor
 
-Sample = bytes | Tensor  # a device's stays there: to fetch it would make every step wait
+Sample = bytes | Tensor  # a device sample stays on the device, to avoid a sync at every step
 
-BEHIND = (
-    "{name} is changed behind `with step:`, which is reached after a lost step, too: it would be changed twice. "
-    "Move that into the block, after optimizer.step()."
+CHANGED_AFTER_BLOCK = (
+    "{name} is modified after the `with step:` block. That code also runs after an interrupted step, "
+    "so the change would be applied twice. Move it into the block, after optimizer.step()."
 )
-SPOILT = (
-    "{name} is not what it was when the lost step began. Change weights in the block, after optimizer.step(); "
-    "what is swapped in for a while goes back in a `finally:`."
+CHANGED_BEFORE_RETRY = (
+    "{name} has changed since the start of the interrupted step. Modify weights only inside the `with "
+    "step:` block, after optimizer.step(), and undo temporary swaps in a `finally:` clause."
 )
 
 
 class Strays:
-    """Refuses while no harm is done; later a worker whose state is spoilt ends, and is replaced."""
+    """Raises UsageError during the first steps. Later, a worker with modified weights exits and is replaced."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._chosen = [
-            one for kind in session.protected.weights() for one in kind[:: -(-len(kind) // TENSORS)]
+        self._sampled = [
+            one for kind in session.protected.weights() for one in kind[:: -(-len(kind) // SAMPLED_TENSORS)]
         ]
-        self._kept: list[Sample] = []
-        self._step = -1  # of which they are the start
+        self._saved: list[Sample] = []
+        self._step = -1  # the step at whose start the samples were taken
 
     def committed(self) -> None:
-        """The script goes on behind a block with an update."""
-        if self._session.machine.step_count <= REFUSED_STEPS:
-            self._keep()
+        """Sample the weights after a committed block, during the first steps."""
+        if self._session.machine.step_count <= STRICT_STEPS:
+            self._save_samples()
 
     def step_begins(self) -> None:
-        """Raises UsageError."""
+        """Sample the weights. Raises UsageError if they changed since the previous block ended."""
         if (name := self._changed()) is not None:
-            raise UsageError(BEHIND.format(name=name))
-        self._keep()
+            raise UsageError(CHANGED_AFTER_BLOCK.format(name=name))
+        self._save_samples()
 
     def before_gate(self) -> None:
-        """Raises UsageError. The first forward may initialise weights: it is never served again."""
-        if 0 < self._step <= REFUSED_STEPS and (name := self._changed()) is not None:
+        """Raise UsageError if the weights changed. Step 0 is exempt: it may initialize them and is never
+        retried.
+        """
+        if 0 < self._step <= STRICT_STEPS and (name := self._changed()) is not None:
             raise UsageError(CHANGED_EARLY.format(name=name, size="a parameter"))
 
     def before_redo(self) -> None:
-        """Does not return where the state is spoilt."""
+        """Exit the worker if the weights changed since the step started."""
         if (name := self._changed()) is not None:
-            self._session.leave(SPOILT.format(name=name), status=EXIT_PEER_LOST)
+            self._session.leave(CHANGED_BEFORE_RETRY.format(name=name), status=EXIT_PEER_LOST)
 
     def forget(self) -> None:
-        """Another state has taken this one's place."""
+        """Discard the samples after a state transfer."""
         self._step = -1
 
-    def _keep(self) -> None:
-        self._kept, self._step = self._samples(), self._session.machine.step_count
+    def _save_samples(self) -> None:
+        self._saved, self._step = self._samples(), self._session.machine.step_count
 
     def _samples(self) -> list[Sample]:
-        return [_sample(tensor) for _, tensor in self._chosen]
+        return [_sample(tensor) for _, tensor in self._sampled]
 
     def _changed(self) -> str | None:
         if self._step != self._session.machine.step_count:
             return None
-        for (name, _), then, now in zip(self._chosen, self._kept, self._samples(), strict=True):
-            if len(then) == len(now) and _fetched(then) != _fetched(now):
+        for (name, _), before, now in zip(self._sampled, self._saved, self._samples(), strict=True):
+            if len(before) == len(now) and _to_bytes(before) != _to_bytes(now):
                 return name
         return None
 
 
 def _sample(tensor: Tensor) -> Sample:
-    """From the middle: an embedding may begin with a row that never changes. Empty, of what is not plainly here."""
+    """Return bytes from the middle of `tensor`, or none if its memory cannot be read directly.
+
+    The start is avoided because an embedding's first row may never change.
+    """
     if type(tensor) is not Parameter:
         tensor = local_part(tensor)
     if type(tensor) not in (Parameter, Tensor) or tensor.layout is not torch.strided:
@@ -98,11 +104,11 @@ def _sample(tensor: Tensor) -> Sample:
     address, size = tensor.data_ptr(), tensor.nbytes
     if not address:
         return b""
-    begin = max(0, size // 2 - BYTES)
-    if tensor.is_cpu:  # at every step, when caches are cold: operators would take several times as long
-        return ctypes.string_at(address + begin, min(BYTES, size))
-    return tensor.detach().view(-1).view(torch.uint8)[begin : begin + BYTES].clone()
+    begin = max(0, size // 2 - SAMPLE_BYTES)
+    if tensor.is_cpu:  # runs at every step with cold caches, where torch operators are several times slower
+        return ctypes.string_at(address + begin, min(SAMPLE_BYTES, size))
+    return tensor.detach().view(-1).view(torch.uint8)[begin : begin + SAMPLE_BYTES].clone()
 
 
-def _fetched(sample: Sample) -> bytes:
+def _to_bytes(sample: Sample) -> bytes:
     return sample if isinstance(sample, bytes) else bytes(sample.tolist())

@@ -1,4 +1,4 @@
-"""The list of PyTorch's private pieces: all there, complete, and cheap to look at."""
+"""The list of PyTorch internals is complete, matches the installed version and is cheap to check."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from keepstep.trainer import torch_internals
 
 TRAINER = Path(torch_internals.__file__).parent
 
-# Private names of others that the trainer uses: Python's, numpy's, and those of Keepstep's own modules.
-NOT_TORCHS = {
+# Private names that the trainer uses from Python, numpy and Keepstep's own modules.
+NOT_FROM_TORCH = {
     *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
     *("_run_module_as_main", "_rand", "_getframe", "_Environ"),
     *("_inheriting", "_keepstep", "_reduce"),
@@ -22,32 +22,37 @@ NOT_TORCHS = {
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
     "_initial_iter_for_state_dict",
 }
-# Marks that PyTorch leaves on some objects only: where they are not, there is nothing to look at.
-SELDOM = {"_in_backward_optimizers", "_pin_memory_thread", "_pin_memory_thread_done_event", "_st_info"}
+# Attributes that PyTorch sets only on some objects, so their absence proves nothing.
+OPTIONAL_ATTRIBUTES = {
+    "_in_backward_optimizers",
+    "_pin_memory_thread",
+    "_pin_memory_thread_done_event",
+    "_st_info",
+}
 
 
-def test_nothing_is_missing_in_the_supported_pytorch_and_looking_costs_little() -> None:
+def test_supported_pytorch_has_all_internals_and_the_check_is_fast() -> None:
     torch_internals.missing()
     started_s = time.process_time()
     assert torch_internals.missing() == []
     assert time.process_time() - started_s < 0.05
 
 
-def test_every_private_module_that_the_trainer_imports_stands_in_the_list() -> None:
-    listed = " ".join(torch_internals.PIECES)
+def test_every_imported_private_torch_module_is_listed() -> None:
+    listed = " ".join(torch_internals.INTERNALS)
     for path in TRAINER.rglob("*.py"):
         for module in re.findall(
             r"^\s*from (torch[\w.]*\._\w+[\w.]*) import", path.read_text(), re.MULTILINE
         ):
-            assert module in listed, f"{path.name} imports {module}: name it in torch_internals.PIECES"
+            assert module in listed, f"{path.name} imports {module}: add it to torch_internals.INTERNALS"
 
 
 def is_private(name: object) -> bool:
     return isinstance(name, str) and name.startswith("_") and not name.startswith("__")
 
 
-def made_in(module: ast.Module) -> set[str]:
-    """Names of its functions and classes, and of what their `__init__` and class bodies give to objects."""
+def defined_in(module: ast.Module) -> set[str]:
+    """Return the names of the module's functions and classes, and the attributes that its classes define."""
     names = set()
     for node in ast.walk(module):
         if isinstance(node, ast.FunctionDef | ast.ClassDef):
@@ -63,8 +68,10 @@ def made_in(module: ast.Module) -> set[str]:
     return names
 
 
-def private_names_of_others(module: ast.Module) -> set[str]:
-    """What it reads or sets on objects that it has not made: `x._name`, `getattr(x, "_name")`, `x.__dict__["_name"]`."""
+def foreign_private_names(module: ast.Module) -> set[str]:
+    """Return private names used but not defined here: `x._name`, `getattr(x, "_name")`,
+    `x.__dict__["_name"]`.
+    """
     names: set[object] = set()
     for node in ast.walk(module):
         match node:
@@ -78,27 +85,31 @@ def private_names_of_others(module: ast.Module) -> set[str]:
                 names.add(name)
             case ast.ImportFrom(module=str(source), names=imported) if source.startswith("torch"):
                 names |= {alias.name for alias in imported}
-    return {str(name) for name in names if is_private(name)} - made_in(module)
+    return {str(name) for name in names if is_private(name)} - defined_in(module)
 
 
-def test_every_private_name_of_torch_that_the_trainer_uses_stands_in_a_list() -> None:
+def test_every_used_private_torch_name_is_listed() -> None:
     known = {
-        part for name in (torch_internals.PIECES | torch_internals.OF_OBJECTS) for part in name.split(".")
+        part
+        for name in (torch_internals.INTERNALS | torch_internals.INSTANCE_ATTRIBUTES)
+        for part in name.split(".")
     }
     used = {
-        str(path.relative_to(TRAINER)): private_names_of_others(ast.parse(path.read_text()))
-        - NOT_TORCHS
-        - SELDOM
+        str(path.relative_to(TRAINER)): foreign_private_names(ast.parse(path.read_text()))
+        - NOT_FROM_TORCH
+        - OPTIONAL_ATTRIBUTES
         for path in TRAINER.rglob("*.py")
-        # The first tries them out; the second is tied to past releases, which no longer change.
+        # The first is the check itself. The second targets past releases, which no longer change.
         if path.name not in ("torch_compat.py", "legacy_fsdp.py")
     }
     assert "_get_backend" in used["distributed/ddp.py"] and "_send_idx" in used["data/map_style.py"]
     unlisted = {name: sorted(found - known) for name, found in used.items() if found - known}
-    assert not unlisted, f"name them in torch_internals.PIECES, or in OF_OBJECTS and try them out: {unlisted}"
+    assert not unlisted, (
+        f"add them to torch_internals.INTERNALS, or to INSTANCE_ATTRIBUTES with a smoke test: {unlisted}"
+    )
 
 
-def test_a_missing_piece_and_a_changed_signature_are_both_found() -> None:
+def test_missing_internal_and_changed_signature_are_detected() -> None:
     code = """
 import sys
 import torch, torch.distributed.fsdp, torch.distributed.tensor
@@ -111,7 +122,7 @@ def with_another_name(self, loader):
     begin(self, loader)
     self._batches_ahead = self.__dict__.pop("_prefetch_factor")
 iterator.__init__ = with_another_name
-for piece in torch_compat.try_out():
+for piece in torch_compat.run_smoke_tests():
     print(piece.name, piece.detail, file=sys.stderr)
 del torch.nn.parallel.DistributedDataParallel._update_process_group
 torch.distributed.Backend.register_backend = classmethod(lambda cls, name, func: None)
@@ -129,4 +140,4 @@ print(torch_internals.explain(found))
     lines = done.stdout.splitlines()
     assert lines[0].endswith("DistributedDataParallel._update_process_group is missing")
     assert lines[1].endswith("Backend.register_backend takes no extended_api, devices")
-    assert "and 1 more; something changed this PyTorch" in lines[2]
+    assert "and 1 more; this PyTorch installation appears to be modified" in lines[2]

@@ -1,4 +1,4 @@
-"""Loaders of every kind, and the plain loop that a cursor over them is held against."""
+"""Test loaders, and the plain loop that cursors are compared with."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SAMPLES = 23
 
 
 class Augmented(Dataset):
-    """Sample i: [i, torch's draw, Python's draw], so that any wrong draw shows."""
+    """Sample i is [i, a torch draw, a `random` draw], so that any wrong draw is visible."""
 
     def __len__(self):
         return SAMPLES
@@ -68,7 +68,7 @@ class SamplerWithoutLength:
 
 
 class CarriedOrder:
-    """Shuffles its order further in every epoch: a fresh process cannot know it."""
+    """Reshuffles the previous epoch's order, which a new process cannot reproduce."""
 
     def __init__(self):
         self.order = list(range(SAMPLES))
@@ -135,7 +135,7 @@ def seed(value=0):
 
 
 def step(batch):
-    """A training step that draws (dropout), and may not disturb the data."""
+    """Simulate a training step that draws random numbers, as dropout does."""
     return float(batch.sum()) + float(torch.rand(()))
 
 
@@ -165,7 +165,7 @@ def same(left, right):
 
 
 def records(cursor):
-    """Run to the end, keeping before every step what a rank's record would hold."""
+    """Run to the end. Return the saved state before each step, and the results of the steps."""
     kept, out = [], []
     while True:
         kept.append((serialization.to_bytes(cursor.state()), generators.capture()))
@@ -177,7 +177,7 @@ def records(cursor):
 
 
 def resumed(make, epochs, record):
-    """What another process serves: other random state, a loader of its own."""
+    """Resume from `record` as another process would, with a new loader and a different random state."""
     seed(99)
     torch.rand(17)
     cursor = Cursor(make(), epochs)

@@ -81,7 +81,7 @@ def test_batches_are_loaded_again_if_the_pipeline_holds_registered_state(in_pipe
     assert cursor.replayable != in_pipeline
 
 
-def test_global_generator_is_left_to_the_record() -> None:
+def test_global_generator_is_not_a_pipeline_generator() -> None:
     assert PipelineGenerators(DataLoader(Samples(functools.partial(random.uniform, -1)))).found == {}
 
 

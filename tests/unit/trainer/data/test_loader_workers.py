@@ -1,4 +1,4 @@
-"""Loader workers repeat their augmentation, and one that dies is replaced without a trace."""
+"""DataLoader workers repeat their augmentation, and a dead worker is replaced without changing any batch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch.utils.data import (
 )
 
 from keepstep.trainer.data.batches import clone
-from keepstep.trainer.data.loader_workers import LoaderWorkerDeath, take_over_sigchld
+from keepstep.trainer.data.loader_workers import LoaderWorkerDeath, install_sigchld_handler
 from keepstep.trainer.data.map_style import Cursor
 from tests.unit.trainer.data.loaders import (
     LOADERS,
@@ -30,8 +30,10 @@ from tests.unit.trainer.data.loaders import (
 
 @pytest.mark.parametrize("persistent", [False, True], ids=["ending workers", "persistent workers"])
 @pytest.mark.parametrize("name", ["shuffle", "distributed", "eager", "no batches", "shuffle own generator"])
-def test_loader_workers_repeat_augmentation_from_any_batch_on(name, persistent):
-    """At every batch: test_data.py, without worker processes, whose start takes longer than all else."""
+def test_loader_workers_repeat_augmentation_after_a_resume(name, persistent):
+    """Checks only some positions, because starting workers is slow. test_map_style.py checks all, without
+    workers.
+    """
 
     def make():
         return LOADERS[name](num_workers=2, persistent_workers=persistent)
@@ -46,7 +48,7 @@ def test_loader_workers_repeat_augmentation_from_any_batch_on(name, persistent):
 
 
 @pytest.mark.parametrize("persistent", [False, True])
-def test_loader_workers_serve_the_samples_of_the_plain_loop_in_its_order(persistent):
+def test_loader_workers_yield_the_plain_loops_sample_order(persistent):
     for name in ("shuffle", "eager", "distributed"):
         seed()
         expected = plain_run(LOADERS[name](num_workers=2, persistent_workers=persistent), 2)
@@ -63,7 +65,7 @@ class Slow(Augmented):
         return super().__getitem__(index)
 
 
-class Deadly(Augmented):
+class KillsWorker(Augmented):
     def __getitem__(self, index):
         if index == 9:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -89,7 +91,7 @@ def test_killed_loader_worker_is_replaced_and_no_batch_differs(persistent):
                 os.kill(cursor._iterator._workers[0].pid, signal.SIGKILL)
                 at_s = time.monotonic()
                 while cursor._iterator._workers[0].is_alive() and time.monotonic() < at_s + 5:
-                    time.sleep(0.001)  # a busy main thread: nothing may be raised here
+                    time.sleep(0.001)  # the main thread is busy, and no exception may be raised here
             try:
                 batch = cursor.next_batch()
             except StopIteration:
@@ -102,20 +104,20 @@ def test_killed_loader_worker_is_replaced_and_no_batch_differs(persistent):
         assert same(got, expected), at
 
 
-def test_sample_that_kills_its_worker_is_tried_three_times_then_told_and_at_once():
-    cursor = Cursor(DataLoader(Deadly(), batch_size=4, num_workers=1), 1)
+def test_sample_that_kills_its_worker_raises_promptly_after_three_retries():
+    cursor = Cursor(DataLoader(KillsWorker(), batch_size=4, num_workers=1), 1)
     deaths = []
     cursor._on_worker_death = deaths.append
     served = [cursor.next_batch()[:, 0].tolist(), cursor.next_batch()[:, 0].tolist()]
-    assert served == [[0, 1, 2, 3], [4, 5, 6, 7]]  # sample 9 kills whoever loads it, and only batch 2 suffers
+    assert served == [[0, 1, 2, 3], [4, 5, 6, 7]]  # sample 9 kills its worker, which affects only batch 2
     start_s = time.monotonic()
     with pytest.raises(LoaderWorkerDeath, match="exited unexpectedly"):
         cursor.next_batch()
-    assert sum("from batch 2 on" in text for text in deaths) == 3
-    assert time.monotonic() - start_s < 4.5  # PyTorch's own poll alone would take 5 s for each
+    assert sum("reloading from batch 2" in text for text in deaths) == 3
+    assert time.monotonic() - start_s < 4.5  # PyTorch's polling alone would take 5 s per attempt
 
 
-def test_death_of_a_worker_raises_nothing_in_the_users_code_even_after_a_plain_loader_ran():
+def test_worker_death_does_not_raise_in_user_code_after_a_plain_loader_ran():
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     torch.utils.data._utils.signal_handling._SIGCHLD_handler_set = False
     calls = []
@@ -131,6 +133,6 @@ def test_death_of_a_worker_raises_nothing_in_the_users_code_even_after_a_plain_l
     while not calls and time.monotonic() < end_s:
         sum(range(1000))
     assert calls  # the user's own handler still runs
-    take_over_sigchld()
+    install_sigchld_handler()
     assert len(run_to_end(cursor)) == 5
     cursor.close()

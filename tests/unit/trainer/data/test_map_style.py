@@ -1,4 +1,4 @@
-"""The cursor serves what a plain loop would, and any process can take it over at any batch."""
+"""The cursor yields the same batches as a plain loop, and another process can resume it at any batch."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.unit.trainer.data.loaders import (
 
 
 @pytest.mark.parametrize("name", LOADERS)
-def test_undisturbed_cursor_equals_the_plain_loop_with_every_random_draw(name):
+def test_cursor_equals_the_plain_loop_including_random_draws(name):
     seed()
     expected = plain_run(LOADERS[name](), 2)
     after = torch.get_rng_state()
@@ -43,14 +43,14 @@ def test_undisturbed_cursor_equals_the_plain_loop_with_every_random_draw(name):
 
 
 @pytest.mark.parametrize("name", LOADERS)
-def test_another_process_goes_on_bit_for_bit_at_every_batch(name):
+def test_resume_is_bit_exact_at_every_batch(name):
     seed()
     kept, expected = records(Cursor(LOADERS[name](), 2))
     for position, record in enumerate(kept):
         assert same(resumed(LOADERS[name], 2, record), expected[position:]), position
 
 
-def test_every_sample_exactly_once_per_epoch_over_three_ranks_in_spite_of_resumes():
+def test_three_ranks_cover_each_sample_once_per_epoch_across_resumes():
     def make(rank):
         return DataLoader(
             Augmented(), batch_size=2, sampler=DistributedSampler(Augmented(), 3, rank, drop_last=False)
@@ -93,7 +93,7 @@ def test_skipped_batches_are_not_loaded():
     assert len(dataset.loaded) == 4
 
 
-def test_counters_name_the_next_batch():
+def test_counters_point_to_the_next_batch():
     cursor = Cursor(LOADERS["sequential"](), 2)
     assert (cursor.epoch, cursor.batch, cursor.batches_served) == (0, 0, 0)
     for _ in range(7):
@@ -124,7 +124,7 @@ def _timed_s(call):
     return time.perf_counter() - start_s
 
 
-def test_a_spare_that_rehearsed_as_another_rank_serves_the_dead_ranks_batches():
+def test_spare_warmed_up_as_another_rank_yields_the_failed_ranks_batches():
     def make(rank):
         return DataLoader(Augmented(), batch_size=2, sampler=DistributedSampler(Augmented(), 3, rank))
 
@@ -144,13 +144,13 @@ def test_a_spare_that_rehearsed_as_another_rank_serves_the_dead_ranks_batches():
     ("shares", "share", "old", "new", "expected"),
     [(4, 1, 1, 3, 3), (2, 0, 1, 3, 1), (2, 1, 1, 2, 0), (4, 3, 3, 0, 0)],
 )
-def test_share_follows_the_rank_in_blocks_and_strides(shares, share, old, new, expected):
+def test_data_shard_follows_the_rank_in_block_and_strided_layouts(shares, share, old, new, expected):
     sampler = DistributedSampler(Augmented(), shares, share)
     set_sampler_rank(sharding_samplers([DataLoader(Augmented(), sampler=sampler), sampler]), old, new, 4)
     assert sampler.rank == expected
 
 
-def test_share_that_the_rank_does_not_explain_is_refused_unless_the_script_sets_it():
+def test_ambiguous_data_shard_is_rejected_unless_a_hook_sets_it():
     samplers = [DistributedSampler(Augmented(), 2, 0), DistributedSampler(Augmented(), 4, 0)]
     with pytest.raises(UsageError, match="on_rank_change"):
         set_sampler_rank(samplers, 0, 1, 4)  # block or stride: rank 0 fits both, rank 1 differs
@@ -158,7 +158,7 @@ def test_share_that_the_rank_does_not_explain_is_refused_unless_the_script_sets_
     assert [sampler.rank for sampler in samplers] == [0, 1]
 
 
-def test_initial_state_and_restart_undo_a_rehearsal():
+def test_initial_state_and_restart_undo_a_warm_up():
     seed()
     cursor = Cursor(LOADERS["shuffle own generator"](), 1)
     start = cursor.state()
@@ -171,7 +171,7 @@ def test_initial_state_and_restart_undo_a_rehearsal():
     assert [batch[:, 0].tolist() for batch, _ in run_to_end(cursor)] == expected
 
 
-def test_generator_shared_by_sampler_and_augmentation_goes_on_exactly():
+def test_generator_shared_by_sampler_and_augmentation_resumes_exactly():
     def make():
         generator = seeded_generator()
 
@@ -187,7 +187,7 @@ def test_generator_shared_by_sampler_and_augmentation_goes_on_exactly():
         assert same(resumed(make, 2, record), expected[position:]), position
 
 
-def test_batch_changed_in_place_is_noticed_and_a_clone_is_not_touched():
+def test_in_place_batch_change_is_detected_and_does_not_affect_a_clone():
     batch = {"x": torch.zeros(3), "rest": [torch.ones(2), ("name", torch.arange(3))]}
     kept, served = clone(batch), Served(batch, {})
     assert served.is_intact()
@@ -200,18 +200,18 @@ def test_batch_changed_in_place_is_noticed_and_a_clone_is_not_touched():
 def test_batch_whose_entry_was_replaced_counts_as_changed(times):
     batch = {"x": torch.zeros(3)}
     served = Served(batch, {})
-    for _ in range(times):  # the second one may get the first one's id
+    for _ in range(times):  # the second tensor may reuse the original's ID
         batch["x"] = batch["x"] * 2
     assert served.is_changed()
 
 
-def test_batch_that_has_lost_what_is_no_tensor_counts_as_changed():
+def test_batch_with_a_removed_non_tensor_entry_counts_as_changed():
     batch = {"x": torch.zeros(3), "texts": ["a"]}
     served = Served(batch, {})
     batch.pop("texts")
     assert served.is_changed()
 
 
-def test_batch_that_cannot_be_looked_into_is_not_trusted():
+def test_opaque_batch_is_not_considered_intact():
     served = Served([torch.zeros(3).numpy()], {})
     assert not served.is_changed() and not served.is_intact()

@@ -168,7 +168,7 @@ def seed(value):
 
 
 def train_on(batch):
-    """Return the sample ids and a draw that stands for dropout."""
+    """Return the sample IDs and a random draw that simulates dropout."""
     ids = batch["id"] if isinstance(batch, dict) else batch
     return torch.as_tensor(ids).flatten().tolist(), torch.rand(()).item()
 
@@ -295,7 +295,7 @@ def test_registering_the_loader_too_is_rejected():
 
 
 def test_empty_stream_is_rejected():
-    with pytest.raises(UsageError, match="no batch"):
+    with pytest.raises(UsageError, match="yields no batches"):
         make_cursor([], None, log=print, on_inexact=print).next_batch()
 
 

@@ -1,4 +1,4 @@
-"""Data that could not be served a second time is refused, with the cure in the message."""
+"""Data that cannot be repeated is rejected with a message that names the fix."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.trainer.data.loaders import LOADERS, Augmented, CarriedOrder, La
 
 
 @pytest.mark.parametrize(
-    ("loader", "says"),
+    ("loader", "message"),
     [
         (100, "not int.*until=N"),
         ((i for i in range(3)), "generator.*only once"),
@@ -24,18 +24,18 @@ from tests.unit.trainer.data.loaders import LOADERS, Augmented, CarriedOrder, La
     ],
     ids=["number", "generator", "in_order", "one-shot sampler"],
 )
-def test_data_that_cannot_be_served_again_is_refused_with_the_cure(loader, says):
-    with pytest.raises(UsageError, match=says):
+def test_unrepeatable_data_is_rejected(loader, message):
+    with pytest.raises(UsageError, match=message):
         make_cursor(loader, 1, log=print, on_inexact=print)
 
 
-def test_sampler_that_draws_amid_the_training_draws_is_refused():
+def test_sampler_that_draws_during_iteration_is_rejected():
     cursor = Cursor(DataLoader(Augmented(), batch_size=4, sampler=LazySampler()))
     with pytest.raises(UsageError, match="LazySampler draws from the global random generator"):
         run_to_end(cursor)
 
 
-def test_sampler_that_does_not_repeat_itself_is_found_out_at_the_resume():
+def test_unrepeatable_sampler_is_detected_on_resume():
     cursor = Cursor(DataLoader(Augmented(), batch_size=4, sampler=CarriedOrder()), 2)
     for _ in range(8):
         cursor.next_batch()
@@ -44,7 +44,7 @@ def test_sampler_that_does_not_repeat_itself_is_found_out_at_the_resume():
         replacement.restore(cursor.state())
 
 
-def test_shorter_dataset_is_found_out_at_the_resume():
+def test_shorter_dataset_is_detected_on_resume():
     cursor = Cursor(LOADERS["sequential"](), 1)
     for _ in range(6):
         cursor.next_batch()
@@ -53,19 +53,19 @@ def test_shorter_dataset_is_found_out_at_the_resume():
         replacement.restore(cursor.state())
 
 
-def test_empty_loader_is_refused_instead_of_looping_for_ever():
-    with pytest.raises(UsageError, match="no batch at all"):
+def test_empty_loader_is_rejected_instead_of_looping_forever():
+    with pytest.raises(UsageError, match="yields no batches"):
         Cursor(DataLoader(range(3), batch_size=4, drop_last=True), None).next_batch()
 
 
-def test_loader_that_does_not_shard_is_only_warned_about():
+def test_unsharded_loader_causes_only_a_warning():
     assert Cursor(LOADERS["shuffle"]()).warnings(1) == ()
     assert Cursor(LOADERS["distributed"]()).warnings(3) == ()
     (text,) = Cursor(LOADERS["shuffle"]()).warnings(2)
     assert "DistributedSampler" in text
 
 
-def test_a_spawned_loader_worker_that_goes_through_the_script_again_is_told_what_to_do(monkeypatch):
+def test_init_in_a_spawned_loader_worker_asks_for_a_main_guard(monkeypatch):
     monkeypatch.setenv("KEEPSTEP_SOCKET", "/dev/null")
     monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
     with pytest.raises(UsageError, match="under `if __name__ == '__main__':`"):

@@ -1,4 +1,4 @@
-"""After an exception in mid-step and a reset, wrappers train on as if nothing had been."""
+"""After an exception during a step and a reset, DDP and FSDP2 match a baseline run."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from keepstep.trainer.parallel import resets
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.trainer.parallel import wrappers
 
-BOMBS = {2: ("forward", 2, 0), 3: ("backward", 2, 0), 4: ("backward", 0, 0), 6: ("forward", 0, 0)}
+FAULTS = {2: ("forward", 2, 0), 3: ("backward", 2, 0), 4: ("backward", 0, 0), 6: ("forward", 0, 0)}
 IN_ACCUMULATION = {2: ("forward", 2, 1), 3: ("backward", 2, 2), 5: ("backward", 1, 1)}
 
 
 KINDS = ["ddp", "ddp static", "ddp unused", "ddp accumulate", "fsdp", "fsdp bf16", "fsdp accumulate"]
-JOBS = {kind: (kind, IN_ACCUMULATION if "accumulate" in kind else BOMBS, True) for kind in KINDS} | {
-    "fsdp without reset": ("fsdp", BOMBS, False)
+JOBS = {kind: (kind, IN_ACCUMULATION if "accumulate" in kind else FAULTS, True) for kind in KINDS} | {
+    "fsdp without reset": ("fsdp", FAULTS, False)
 }
 
 
@@ -31,7 +31,7 @@ def equal(one, other):
 
 @pytest.fixture(scope="module")
 def identical(tmp_path_factory, nursery):
-    """Job -> whether both ranks ended bit for bit as without exceptions. One pair of processes runs all."""
+    """Map each job to whether both ranks matched the baseline exactly. One pair of processes runs all jobs."""
     path = tmp_path_factory.mktemp("ranks")
     with ExitStack() as ranks:
         started = [
@@ -51,11 +51,11 @@ def identical(tmp_path_factory, nursery):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_exceptions_in_mid_step_and_a_reset_leave_no_trace(kind, identical):
+def test_training_matches_the_baseline_after_exceptions_and_resets(kind, identical):
     assert identical[kind]
 
 
-def test_without_the_reset_fsdp_would_be_silently_wrong(identical):
+def test_fsdp_diverges_silently_without_a_reset(identical):
     assert not identical["fsdp without reset"]
 
 

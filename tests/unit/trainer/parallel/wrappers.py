@@ -1,4 +1,4 @@
-"""Two gloo processes that train a wrapped model, with exceptions on the way: for test_resets.py.
+"""One of two gloo processes that train a wrapped model with injected exceptions, for test_resets.py.
 
 usage: wrappers.py RANK FOLDER JOBS
 """
@@ -21,24 +21,24 @@ from torch.nn.parallel import DistributedDataParallel
 WIDTH, LAYERS, STEPS = 24, 4, 8
 
 
-class BoomError(RuntimeError):
-    """What the user's code raises in the middle of a step."""
+class InjectedError(RuntimeError):
+    """Simulates an exception from user code during a step."""
 
 
-class Bomb(torch.autograd.Function):
+class Fault(torch.autograd.Function):
     armed: tuple[str, int] | None = None
 
     @staticmethod
     def forward(ctx, x, place):
         ctx.place = place
-        if Bomb.armed == ("forward", place):
-            raise BoomError("forward")
+        if Fault.armed == ("forward", place):
+            raise InjectedError("forward")
         return x.clone()
 
     @staticmethod
     def backward(ctx, gradient):
-        if Bomb.armed == ("backward", ctx.place):
-            raise BoomError("backward")
+        if Fault.armed == ("backward", ctx.place):
+            raise InjectedError("backward")
         return gradient, None
 
 
@@ -48,11 +48,11 @@ class Layer(nn.Module):
         self.linear, self.place = nn.Linear(WIDTH, WIDTH), place
 
     def forward(self, x):
-        return torch.relu(self.linear(Bomb.apply(x, self.place)))
+        return torch.relu(self.linear(Fault.apply(x, self.place)))
 
 
 def build(kind, size):
-    """The bare and the wrapped model."""
+    """Return the unwrapped and the wrapped model."""
     torch.manual_seed(0)
     model = nn.Sequential(*(Layer(place) for place in range(LAYERS)))
     if kind.startswith("ddp"):
@@ -78,16 +78,18 @@ def batch(step, rank, micro=0):
     return torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(step * 100 + micro * 10 + rank))
 
 
-def train(kind, rank, size, bombs, reset):
-    """Losses and final parameters; `bombs`: step -> (where, layer, micro-batch) tried before the real step."""
+def train(kind, rank, size, faults, reset):
+    """Return the losses and final parameters. `faults` maps a step to the (phase, layer, micro-batch) that
+    fails once.
+    """
     model, wrapped = build(kind, size)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     micros = 3 if "accumulate" in kind else 1
 
-    def forward_backward(step, bomb=None):
+    def forward_backward(step, fault=None):
         total = 0.0
         for micro in range(micros):
-            Bomb.armed = bomb[:2] if bomb and bomb[2] == micro else None
+            Fault.armed = fault[:2] if fault and fault[2] == micro else None
             last = micro == micros - 1
             context = contextlib.nullcontext()
             if kind.startswith("ddp"):
@@ -102,14 +104,14 @@ def train(kind, rank, size, bombs, reset):
 
     losses = []
     for step in range(STEPS):
-        if step in bombs:
+        if step in faults:
             with contextlib.suppress(RuntimeError):
-                forward_backward(step, bombs[step])
-            Bomb.armed = None
+                forward_backward(step, faults[step])
+            Fault.armed = None
             for parameter in model.parameters():
                 parameter.grad = None
             if reset:
-                # All ranks' collectives of the lost step have ended before any rank resets.
+                # All collectives of the interrupted step must finish before any rank resets.
                 dist.barrier()
                 from keepstep.trainer.parallel import resets
 
@@ -124,7 +126,7 @@ def train(kind, rank, size, bombs, reset):
 
 
 def serve(rank, size, path, work, *arguments):
-    """Entry point of a process: join, do `work`, leave its result in a file."""
+    """Join the process group, run `work` and save its result to a file."""
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo",
@@ -144,10 +146,10 @@ def serve(rank, size, path, work, *arguments):
 
 
 def train_both_ways(rank, size, jobs):
-    """For each job (kind, bombs, reset): the undisturbed run, then the one with exceptions."""
+    """For each job (kind, faults, reset), return the baseline run and the run with exceptions."""
     return [
-        (train(kind, rank, size, {}, False), train(kind, rank, size, bombs, reset))
-        for kind, bombs, reset in jobs
+        (train(kind, rank, size, {}, False), train(kind, rank, size, faults, reset))
+        for kind, faults, reset in jobs
     ]
 
 

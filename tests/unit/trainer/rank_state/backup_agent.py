@@ -1,4 +1,4 @@
-"""An agent's side between nodes in a process of its own, for tests that stop or kill it. Prints its address.
+"""Run an agent's peer service in its own process, for tests that stop or kill it. Prints its address.
 
 usage: backup_agent.py NODE HOST TOKEN [PORT]
 """
@@ -32,7 +32,7 @@ async def serve(node: str, host: str, token: str, port: int) -> None:
     peers = Peers(config, known, GenerationStore(), lambda worker: None, lambda: 0)
     await peers.open()
     print(peers.address, flush=True)
-    await asyncio.to_thread(sys.stdin.read)  # until whoever started it has gone
+    await asyncio.to_thread(sys.stdin.read)  # until the parent exits
     await peers.close()
 
 

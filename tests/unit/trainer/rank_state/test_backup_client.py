@@ -1,4 +1,4 @@
-"""The worker's side of other nodes, against real agents that are stopped, killed and started again."""
+"""A worker's connections to other nodes, tested against real agents that are stopped, killed and restarted."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ WAIT_S = 20.0
 
 
 class Agent:
-    """One of them, in a process of its own."""
+    """An agent running in a separate process."""
 
     def __init__(self, node: str, host: str, port: int = 0) -> None:
         self.node = node
@@ -58,7 +58,7 @@ class Agent:
             while Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
                 time.sleep(0.001)
 
-    def kept(self, lineage: str) -> bytes | None:
+    def stored_record(self, lineage: str) -> bytes | None:
         question = PeerFetch(what="record", rank=1, lineage=lineage)
         answer = asyncio.run(call(self.address, question, token=TOKEN, node="test", timeout_s=WAIT_S))
         return answer.data
@@ -82,7 +82,7 @@ def agent() -> Iterator[Callable[..., Agent]]:
 
 
 class Rank:
-    """Rank 1, played by worker 1 on node a, with its page and its keeper."""
+    """Worker 1 running rank 1 on node a, with its shared-memory segment and backup client."""
 
     worker, rank, generation_number = 1, 1, 0
 
@@ -99,47 +99,50 @@ class Rank:
         )
         self.directory = Directory(self.identity)
         self.page = Page.create(self.identity.page_path, 1, 1 << 20)
-        self.told: list[Any] = []
-        self.said: list[str] = []
+        self.events: list[Any] = []
+        self.messages: list[str] = []
         self.interrupted = False
-        self.keeper = Keeper(
+        self.backup = Keeper(
             self,
             self.page,
             limit_s,
             lambda route, own: self.directory.dial(route, "keep", own),
-            self.told.append,
+            self.events.append,
         )
         self.step = 0
 
     def say(self, text: str) -> None:
-        self.said.append(text)
+        self.messages.append(text)
 
-    def announce(self, *agents: Agent, keeper: str = "", number: int = 0) -> None:
+    def announce(self, *agents: Agent, backup_node: str = "", number: int = 0) -> None:
         peers = {agent.node: agent.address for agent in agents}
         generation = Generation(number=number, ranks=(0, 1))
         self.directory.note(
             Announce(
-                generation=generation, reason="test", peers=peers, keepers={"a": keeper} if keeper else {}
+                generation=generation,
+                reason="test",
+                peers=peers,
+                keepers={"a": backup_node} if backup_node else {},
             )
         )
-        self.keeper.turn(self.directory.keeper)
+        self.backup.turn(self.directory.keeper)
 
-    def gate(self, payload: bytes | None = None) -> bool:
-        """One step's gate, as `Loop.before_gate` passes it."""
+    def barrier(self, payload: bytes | None = None) -> bool:
+        """Run one step's commit barrier as the training loop does. Return whether the record was backed up."""
         self.step += 1
         payload = b"record %d" % self.step + bytes(3000) if payload is None else payload
-        self.keeper.send("gate", self.step, self.lineage(self.step), payload)
+        self.backup.send("gate", self.step, self.lineage(self.step), payload)
         self.page.write_record("gate", self.step, self.lineage(self.step), payload)
-        return self.keeper.await_kept()
+        return self.backup.await_kept()
 
     @staticmethod
     def lineage(step: int) -> str:
         return f"{step:032x}"
 
-    def until_kept(self) -> None:
+    def until_backed_up(self) -> None:
         deadline_s = time.monotonic() + WAIT_S
-        while not self.gate():
-            assert time.monotonic() < deadline_s, self.said
+        while not self.barrier():
+            assert time.monotonic() < deadline_s, self.messages
             time.sleep(0.01)
 
 
@@ -150,97 +153,97 @@ def rank(tmp_path: Path) -> Iterator[Rank]:
     made.page.close()
 
 
-def test_a_passed_gate_means_that_the_record_lies_on_the_other_node(rank: Rank, agent: Any) -> None:
+def test_record_is_on_the_backup_node_after_the_barrier(rank: Rank, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
-    rank.announce(other, keeper="b")
+    rank.announce(other, backup_node="b")
     for payload in (b"first", b"second" * 100_000, b"second" * 100_000 + b"!"):
-        assert rank.gate(payload)
-        assert other.kept(rank.lineage(rank.step)) == payload
-    assert rank.told == [] and rank.keeper.spent_s > 0
+        assert rank.barrier(payload)
+        assert other.stored_record(rank.lineage(rank.step)) == payload
+    assert rank.events == [] and rank.backup.spent_s > 0
 
 
-def test_without_a_keeper_nothing_waits_and_nothing_is_told(rank: Rank) -> None:
+def test_barrier_neither_waits_nor_reports_without_a_backup_node(rank: Rank) -> None:
     rank.announce()
-    assert rank.gate() and rank.keeper.spent_s == 0.0 and rank.told == []
+    assert rank.barrier() and rank.backup.spent_s == 0.0 and rank.events == []
 
 
-def test_a_stopped_keeper_costs_one_deadline_and_is_told_once(tmp_path: Path, agent: Any) -> None:
+def test_stopped_backup_node_costs_one_timeout_and_is_reported_once(tmp_path: Path, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
     rank = Rank(tmp_path, limit_s=0.3)
-    rank.announce(other, keeper="b")
-    rank.until_kept()
-    told = len(rank.told)
+    rank.announce(other, backup_node="b")
+    rank.until_backed_up()
+    events = len(rank.events)
     other.send(signal.SIGSTOP)
     started_s = time.monotonic()
-    assert not any(rank.gate() for _ in range(50))
-    # One deadline, not fifty; later gates wait again only after a growing pause.
+    assert not any(rank.barrier() for _ in range(50))
+    # One timeout, not fifty: later barriers wait again only after a growing pause.
     assert time.monotonic() - started_s < 50 * 0.3 / 3
-    assert [type(one) for one in rank.told[told:]] == [BackupMissed]
-    assert rank.told[-1].reason == "b did not acknowledge them within 0.3 s"
+    assert [type(one) for one in rank.events[events:]] == [BackupMissed]
+    assert rank.events[-1].reason == "b did not acknowledge the backup within 0.3 s"
     other.send(signal.SIGCONT)
-    rank.until_kept()
-    assert isinstance(rank.told[-1], BackupRegained)
-    # What was left out meanwhile has been sent again, as far as it can still be wanted.
-    assert all(other.kept(rank.lineage(step)) for step in range(rank.step - 2, rank.step + 1))
+    rank.until_backed_up()
+    assert isinstance(rank.events[-1], BackupRegained)
+    # The skipped records that are still in shared memory were resent.
+    assert all(other.stored_record(rank.lineage(step)) for step in range(rank.step - 2, rank.step + 1))
     rank.page.close()
 
 
-def test_another_keeper_is_given_the_newest_records_at_once(rank: Rank, agent: Any) -> None:
+def test_new_backup_node_receives_the_latest_records(rank: Rank, agent: Any) -> None:
     first, second = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
-    rank.announce(first, second, keeper="b")
+    rank.announce(first, second, backup_node="b")
     for _ in range(6):
-        assert rank.gate()
+        assert rank.barrier()
     first.end()
-    rank.announce(second, keeper="c", number=1)
-    assert rank.gate()
-    assert [second.kept(rank.lineage(step)) is not None for step in (5, 6, 7)] == [True] * 3
+    rank.announce(second, backup_node="c", number=1)
+    assert rank.barrier()
+    assert [second.stored_record(rank.lineage(step)) is not None for step in (5, 6, 7)] == [True] * 3
 
 
-def test_an_agent_that_comes_back_on_its_port_is_given_them_too(rank: Rank, agent: Any) -> None:
+def test_restarted_backup_node_receives_the_latest_record(rank: Rank, agent: Any) -> None:
     first = agent("b", "127.0.0.3")
-    rank.announce(first, keeper="b")
-    assert rank.gate()
+    rank.announce(first, backup_node="b")
+    assert rank.barrier()
     first.end()
     again = agent("b", "127.0.0.3", parse_address(first.address)[1])
-    rank.until_kept()
-    assert again.kept(rank.lineage(rank.step)) is not None
+    rank.until_backed_up()
+    assert again.stored_record(rank.lineage(rank.step)) is not None
 
 
-def test_a_keeper_that_is_nowhere_lets_the_step_go_on_with_a_reason(tmp_path: Path, agent: Any) -> None:
+def test_unreachable_backup_node_is_reported_and_the_step_continues(tmp_path: Path, agent: Any) -> None:
     gone = agent("b", "127.0.0.3")
     gone.end()
     rank = Rank(tmp_path, limit_s=0.2)
-    rank.announce(gone, keeper="b")
+    rank.announce(gone, backup_node="b")
     started_s = time.monotonic()
-    assert not rank.gate() and not rank.gate()
+    assert not rank.barrier() and not rank.barrier()
     assert time.monotonic() - started_s < WAIT_S
-    assert len(rank.told) == 1 and rank.told[0].reason.startswith("b: ")
+    assert len(rank.events) == 1 and rank.events[0].reason.startswith("b: ")
     rank.page.close()
 
 
-def test_a_newer_generation_frees_a_gate_that_waits(rank: Rank, agent: Any) -> None:
+def test_newer_generation_interrupts_a_waiting_barrier(rank: Rank, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
-    rank.announce(other, keeper="b")
-    assert rank.gate()
+    rank.announce(other, backup_node="b")
+    assert rank.barrier()
     other.send(signal.SIGSTOP)
 
     def announced() -> None:
         rank.interrupted = True
-        rank.keeper.interrupt()
+        rank.backup.interrupt()
 
     threading.Timer(0.2, announced).start()
     started_s = time.monotonic()
-    assert not rank.gate()
-    assert time.monotonic() - started_s < 4 and rank.told == []  # the limit is 5 s
+    assert not rank.barrier()
+    assert time.monotonic() - started_s < 4 and rank.events == []  # the limit is 5 s
     rank.interrupted = False
     other.send(signal.SIGCONT)
-    assert rank.gate()
+    assert rank.barrier()
 
 
 # ---- the store of a generation on another node --------------------------------------------------
 
 
-def test_the_store_of_a_generation_is_that_of_the_node_it_names(rank: Rank, agent: Any) -> None:
+def test_generation_uses_the_store_on_the_node_it_names(rank: Rank, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
     rank.announce(other)
     stores = [AgentStore("g0/") for _ in range(2)]
@@ -267,8 +270,8 @@ def test_the_store_of_a_generation_is_that_of_the_node_it_names(rank: Rank, agen
         store.close()
 
 
-def test_a_store_that_does_not_answer_is_given_up_by_a_cut(rank: Rank) -> None:
-    with socket.socket() as full:  # its queue of waiting connections is full: a SYN gets no answer
+def test_abort_ends_a_connection_attempt_to_an_unresponsive_store(rank: Rank) -> None:
+    with socket.socket() as full:  # its accept queue is full, so a SYN gets no response
         full.bind(("127.0.0.9", 0))
         full.listen(0)
         fillers = [socket.socket() for _ in range(4)]
@@ -295,29 +298,29 @@ def test_a_store_that_does_not_answer_is_given_up_by_a_cut(rank: Rank) -> None:
         store.close()
 
 
-def test_a_listener_without_the_token_is_told_nothing(rank: Rank) -> None:
-    """A stranger on a port that an agent had: it gets a proof that is worth nothing elsewhere, no record."""
-    heard: list[bytes] = []
-    with socket.create_server(("127.0.0.9", 0)) as stranger:
+def test_listener_without_the_token_receives_no_data(rank: Rank) -> None:
+    """An unauthenticated listener on an agent's former port receives only a proof that it cannot reuse."""
+    received: list[bytes] = []
+    with socket.create_server(("127.0.0.9", 0)) as listener:
 
         def serve() -> None:
-            sock, _ = stranger.accept()
+            sock, _ = listener.accept()
             with sock:
                 sock.sendall(b"KSP1" + os.urandom(32))
-                heard.append(sock.recv(4096))
+                received.append(sock.recv(4096))
                 sock.sendall((100).to_bytes(4, "big") + bytes(100))
                 sock.settimeout(WAIT_S)
                 while part := sock.recv(4096):
-                    heard.append(part)
+                    received.append(part)
 
         thread = threading.Thread(target=serve)
         thread.start()
         with pytest.raises(WireError, match="token"):
             rank.directory.dial(
-                Route("b", format_address(*stranger.getsockname())), "keep", lambda sock: None
+                Route("b", format_address(*listener.getsockname())), "keep", lambda sock: None
             )
         thread.join(WAIT_S)
-    assert len(heard) == 1 and TOKEN.encode() not in heard[0]
+    assert len(received) == 1 and TOKEN.encode() not in received[0]
 
 
 def test_chunks_are_sent_once_to_each_backup_node(
@@ -325,7 +328,7 @@ def test_chunks_are_sent_once_to_each_backup_node(
 ) -> None:
     monkeypatch.setattr(
         "keepstep.trainer.rank_state.chunks._MAX_RESERVED_BYTES", 0
-    )  # the page is in tmp_path
+    )  # the segment is in tmp_path
     first, second = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
     pieces = [chunks.Chunk(os.urandom(chunks.CHUNK_BYTES)) for _ in range(20)]
     ChunkFiles(rank.page).add(pieces)
@@ -333,11 +336,11 @@ def test_chunks_are_sent_once_to_each_backup_node(
     monkeypatch.setattr(chunks, "read_chunk", lambda path, digest: sent.append(digest) or read(path, digest))
     for backup in (first, second):
         sent.clear()
-        rank.announce(first, second, keeper=backup.node)
+        rank.announce(first, second, backup_node=backup.node)
         for count in (19, 19, 20, 20, 20) if backup is first else (20,):
-            assert rank.gate(chunks.pack_index(pieces[:count]))
-        digests = chunks.digests_of(backup.kept(rank.lineage(rank.step)))
+            assert rank.barrier(chunks.pack_index(pieces[:count]))
+        digests = chunks.digests_of(backup.stored_record(rank.lineage(rank.step)))
         assert sorted(sent) == sorted(digests)
         assert download(rank.directory, backup.address, 1, digests) == b"".join(one.data for one in pieces)
     assert download(rank.directory, second.address, 1, [bytes(16)]) is None
-    assert not rank.gate(chunks.pack_index([chunks.Chunk(b"never stored")]))
+    assert not rank.barrier(chunks.pack_index([chunks.Chunk(b"never stored")]))

@@ -16,7 +16,7 @@ from torch import nn
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
-from keepstep.trainer.rank_state.recorder import Recorder, parted
+from keepstep.trainer.rank_state.recorder import Recorder, decode_record
 from keepstep.trainer.runtime.checks import HELD_BEFORE_PASSED, Checks
 from keepstep.trainer.state import serialization
 from keepstep.trainer.state.registry import Protected
@@ -28,7 +28,7 @@ LIMIT_BYTES = 64 << 10
 
 
 class Rank:
-    """A recorder with its page."""
+    """A recorder with its shared-memory segment."""
 
     def __init__(self, path: Path, objects: dict[str, Any]) -> None:
         self.events: list[object] = []
@@ -41,7 +41,7 @@ class Rank:
         self.recorder.write_start(step, f"{step:032x}", None, 0)
         self.recorder.remember(step)
 
-    def gate(self, step: int) -> None:
+    def barrier(self, step: int) -> None:
         self.recorder.write_gate(step, f"{step:032x}", None, 0)
 
     def newest(self) -> bytes:
@@ -103,15 +103,17 @@ def test_large_state_is_stored_only_where_it_changes_and_restored_for_a_retry(ma
     rank = make(state=state)
     rank.start(4)
     original, stored = serialization.to_bytes(state), rank.stored_bytes()
-    rank.gate(5)
+    rank.barrier(5)
     assert rank.stored_bytes() == stored
 
     tensor.data[300_000] += 1
     array[7, 700] += 1
     state["note"] = b"shifts everything after it"
-    rank.gate(5)
+    rank.barrier(5)
     assert rank.stored_bytes() - stored < 3 * CHUNK_BYTES
-    assert serialization.to_bytes(parted(rank.newest())["per_rank"]["state"]) == serialization.to_bytes(state)
+    assert serialization.to_bytes(
+        decode_record(rank.newest())["per_rank"]["state"]
+    ) == serialization.to_bytes(state)
 
     rank.recorder.put_back(4)
     assert serialization.to_bytes(state) == original and state["tensor"] is tensor and state["array"] is array
@@ -121,10 +123,10 @@ def test_a_queue_of_small_pieces_shares_chunks_after_it_advances(make: Make) -> 
     generator = np.random.default_rng(0)
     queue = deque((generator.random(512) for _ in range(2000)), maxlen=2000)
     rank = make(queue=queue)
-    rank.gate(4)
+    rank.barrier(4)
     stored = rank.stored_bytes()
     queue.append(generator.random(512))
-    rank.gate(5)
+    rank.barrier(5)
     assert rank.stored_bytes() < 1.3 * stored
     restored: deque[Any] = deque(maxlen=2000)
     make(queue=restored).recorder.load(rank.newest())
@@ -136,11 +138,11 @@ def test_chunks_are_freed_with_their_records(make: Make) -> None:
     rank = make(state=state)
     for step in range(10):
         state["rollout"] = np.random.bytes(CHUNK_BYTES)
-        rank.gate(step)
+        rank.barrier(step)
     assert rank.stored_bytes() // CHUNK_BYTES == KEPT_RECORDS
     state.clear()
     for step in range(10, 10 + KEPT_RECORDS):
-        rank.gate(step)
+        rank.barrier(step)
     assert rank.stored_bytes() == 0
 
 
@@ -151,7 +153,7 @@ def test_scarce_shared_memory_suspends_protection(make: Make, monkeypatch: pytes
         rank.start(0)
     assert "Enlarge /dev/shm" in rank.events[0].reason and rank.stored_bytes() == 0
     for step in range(HELD_BEFORE_PASSED):
-        rank.gate(step + 1)
+        rank.barrier(step + 1)
     assert [type(event) for event in rank.events] == [SelfCheckFailed, SelfCheckPassed]
 
 
@@ -166,7 +168,7 @@ def test_restoring_a_prefetched_batch_does_not_overwrite_the_dataset(make: Make)
     state["next"] = data[2]
     state["queue"].append(data[2])
     state["total"] += 5
-    for _ in range(2):  # the replacement is replaced in turn
+    for _ in range(2):  # the replacement fails too
         rank.start(1)
         payload, (data, state) = rank.newest(), build()
         total, rank = state["total"], make(state=state)
@@ -191,7 +193,7 @@ def test_only_records_that_may_lack_a_late_change_are_inexact(
     for step in range(1, 5):
         changing = when if step < 4 else "not in every step"
         state["count"] += changing == "early"
-        rank.gate(step)
+        rank.barrier(step)
         payloads = [rank.newest()]
         state["count"] += changing == "in block"
         rank.recorder.write_block_end()
@@ -207,14 +209,14 @@ def test_only_records_that_may_lack_a_late_change_are_inexact(
 
 def test_a_new_entry_or_annex_is_recorded_but_is_not_a_late_change(make: Make) -> None:
     rank = make()
-    rank.gate(1)
+    rank.barrier(1)
     rank.recorder.annex = bytes(2 * LIMIT_BYTES)
     rank.start(1)
-    assert parted(rank.newest())["annex"] == rank.recorder.annex
-    rank.gate(2)
+    assert decode_record(rank.newest())["annex"] == rank.recorder.annex
+    rank.barrier(2)
     rank.protected.add_per_rank(added={"count": 1})
     rank.start(2)
-    assert parted(rank.newest())["per_rank"] == {"added": {"count": 1}}
+    assert decode_record(rank.newest())["per_rank"] == {"added": {"count": 1}}
     assert not rank.recorder.late_changes
 
 
@@ -223,7 +225,7 @@ def test_an_unsupported_value_late_in_training_ends_only_protection(make: Make) 
     rank, target = make(state=state), make(state={})
     rank.start(50)
     state["handle"] = object()
-    rank.gate(51)
+    rank.barrier(51)
     assert "state.handle" in rank.events[0].reason
     target.recorder.load(rank.newest())
     assert "state.handle" in target.protected.take_inexact()

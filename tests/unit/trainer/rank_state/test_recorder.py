@@ -1,4 +1,4 @@
-"""What a rank keeps of a step's start, and when it is put back."""
+"""The recorder's rollback snapshot and size limit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from keepstep.trainer.state.registry import Protected
 from keepstep.wire.shared_memory import Page
 
 
-def test_a_redo_puts_the_start_of_its_step_back_but_not_into_a_state_received_since(tmp_path: Path) -> None:
+def test_rollback_applies_only_to_its_own_step_and_not_after_a_transfer(tmp_path: Path) -> None:
     own = {"seen": 1}
     protected = Protected()
     protected.add_per_rank(own=own)
@@ -23,17 +23,17 @@ def test_a_redo_puts_the_start_of_its_step_back_but_not_into_a_state_received_si
     recorder.remember(5)
     own["seen"] = 2
     recorder.put_back(4)
-    assert own["seen"] == 2, "another step's"
+    assert own["seen"] == 2, "the snapshot is of another step"
     recorder.put_back(5)
     assert own["seen"] == 1
 
-    own["seen"] = 3  # a twin's state, at the same step
+    own["seen"] = 3  # state from a replica, at the same step
     recorder.forget()
     recorder.put_back(5)
     assert own["seen"] == 3
 
 
-def test_what_has_grown_beyond_the_limit_since_protect_is_refused_at_the_loops_begin(
+def test_state_that_outgrew_the_limit_is_rejected_when_the_loop_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keepstep.trainer.rank_state.recorder.MAX_STATE_BYTES", 1 << 16)

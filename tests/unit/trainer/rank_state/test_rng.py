@@ -1,4 +1,4 @@
-"""A captured random state is put back bit for bit, and an unmoved one is noticed, never guessed."""
+"""Random state is restored exactly, and every change to it is detected."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_every_draw_after_a_capture_can_be_repeated(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DRAWS)
-def test_a_draw_is_seen_as_a_change_and_no_draw_as_none(name: str) -> None:
+def test_packed_state_changes_only_after_a_draw(name: str) -> None:
     packer = rng.Packer()
     for _ in range(4):
         before = packer.pack(rng.capture())
@@ -55,7 +55,7 @@ def test_an_unchanged_generator_is_not_packed_again() -> None:
     assert after["random"] is before["random"] and after["numpy"] is before["numpy"]
 
 
-def test_a_change_late_in_the_state_is_seen() -> None:
+def test_change_in_the_middle_of_the_state_is_detected() -> None:
     packer = rng.Packer()
     before = packer.pack(rng.capture())
     version, words, gauss = random.getstate()
@@ -63,7 +63,7 @@ def test_a_change_late_in_the_state_is_seen() -> None:
     assert packer.pack(rng.capture())["random"] != before["random"]
 
 
-BLOCK = 624  # words of a Mersenne Twister: after so many draws its position is the same again
+BLOCK = 624  # words in a Mersenne Twister: its position repeats after this many draws
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ BLOCK = 624  # words of a Mersenne Twister: after so many draws its position is 
         lambda: torch.manual_seed(int(torch.initial_seed()) + 1),
     ],
 )
-def test_a_whole_block_of_draws_is_seen(draw: Callable[[], object]) -> None:
+def test_full_block_of_draws_is_detected(draw: Callable[[], object]) -> None:
     random.seed(1), np.random.seed(1), torch.manual_seed(1)
     random.random(), np.random.rand(), torch.rand(1)
     for _ in range(3):
@@ -92,7 +92,7 @@ def test_a_whole_block_of_draws_is_seen(draw: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("name", DRAWS)
-def test_a_packed_state_is_put_back_bit_for_bit(name: str) -> None:
+def test_packed_state_is_restored_exactly(name: str) -> None:
     draw = DRAWS[name]
     for _ in range(3):
         packed = rng.Packer().pack(rng.capture())

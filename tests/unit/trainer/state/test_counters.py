@@ -1,4 +1,4 @@
-"""The script's own counters: a redo, and a state received, change the very objects that the script holds."""
+"""Retries and state transfers restore a script's counters in place."""
 
 from __future__ import annotations
 
@@ -24,71 +24,71 @@ def recorder_of(folder: Path, protected: Protected) -> Recorder:
     return Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
 
 
-def protecting(**objects: Any) -> Protected:
+def register(**objects: Any) -> Protected:
     protected = Protected()
     protected.add(**objects)
     protected.check()
     return protected
 
 
-def moved(source: Protected, target: Protected) -> None:
-    """What a replacement receives."""
+def transfer(source: Protected, target: Protected) -> None:
+    """Copy the state as a transfer to a replacement does."""
     target.ensure(source.spec())
     for name, tensor in source.tensors().items():
         target.tensors()[name].copy_(tensor)
     target.load_values(serialization.from_bytes(serialization.to_bytes(source.values())))
 
 
-def test_a_bare_tensor_counts_a_step_that_is_served_again_once(tmp_path: Path) -> None:
+def test_registered_tensor_counts_a_retried_step_once(tmp_path: Path) -> None:
     total, loss = torch.zeros(1), torch.tensor(3.0, requires_grad=True)
-    recorder = recorder_of(tmp_path, protecting(total=total))
+    recorder = recorder_of(tmp_path, register(total=total))
     recorder.remember(0)
     for _ in range(2):  # two failures in one step
-        total += loss  # nobody remembers to detach it
+        total += loss  # scripts often forget to detach it
         recorder.put_back(0)
         assert total == 0
     total += 3
     other = torch.zeros(1)
-    moved(protecting(total=total), protecting(total=other))
+    transfer(register(total=total), register(total=other))
     assert other == 3
 
 
-def test_a_bare_tensor_is_offered_as_it_was_when_it_was_offered() -> None:
+def test_values_hold_a_snapshot_of_a_registered_tensor() -> None:
     total = torch.ones(1)
-    protected = protecting(total=total)
+    protected = register(total=total)
     offered, tensors = protected.values(), protected.tensors()
     total += 1
     assert offered["others"]["total"] == 1
-    assert not tensors, "these are read while the step goes on"
+    assert not tensors, "tensors() are read while the step continues"
 
 
-def test_a_bare_weight_moves_with_the_weights_and_is_not_copied_at_every_step() -> None:
+def test_registered_weight_is_transferred_as_a_tensor_not_a_value() -> None:
     weight = torch.zeros(2, requires_grad=True)
-    protected = protecting(weight=weight, optimizer=torch.optim.SGD([weight], lr=0.1))
+    protected = register(weight=weight, optimizer=torch.optim.SGD([weight], lr=0.1))
     assert len(protected.tensors()) == 1
     assert "weight" not in protected.values()["others"]
 
 
-def test_a_bare_tensor_too_large_for_every_step_is_refused_by_name() -> None:
+def test_oversized_registered_tensor_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"average holds 20 MiB of tensors.*buffers"):
-        protecting(average=torch.zeros(5 << 20))
+        register(average=torch.zeros(5 << 20))
 
 
-def test_a_bare_list_grows_at_the_replacement_and_shrinks_with_a_redo(tmp_path: Path) -> None:
+def test_list_length_is_restored_by_transfer_and_retry(tmp_path: Path) -> None:
     history: list[Any] = []
-    protected = protecting(history=history)
+    protected = register(history=history)
     recorder = recorder_of(tmp_path, protected)
     history.append(0.5)
     recorder.remember(1)
     history += [0.25, {"worse": 1}]
     other: list[Any] = [7.0]
-    moved(protected, protecting(history=other))
+    transfer(protected, register(history=other))
     assert other == [0.5, 0.25, {"worse": 1}]
     recorder.put_back(1)
     assert history == [0.5]
 
 
-def test_a_list_per_rank_is_kept_like_a_dict(tmp_path: Path) -> None:
+def test_per_rank_list_is_rolled_back(tmp_path: Path) -> None:
     own: list[int] = []
     protected = Protected()
     protected.add_per_rank(own=own)
@@ -99,7 +99,7 @@ def test_a_list_per_rank_is_kept_like_a_dict(tmp_path: Path) -> None:
     assert own == []
 
 
-def test_lists_of_objects_are_protected_one_by_one() -> None:
+def test_list_of_objects_is_registered_item_by_item() -> None:
     nets = [nn.Linear(1, 1), nn.Linear(1, 1)]
     protected = Protected()
     protected.add(nets=nets, dice=[(torch.Generator(),)])
@@ -108,7 +108,7 @@ def test_lists_of_objects_are_protected_one_by_one() -> None:
 
 
 class Log:
-    """A dict whose inner objects the script also holds by names of its own."""
+    """A dict whose nested objects the script also references directly."""
 
     def __init__(self) -> None:
         self.history: list[Any] = [1, [2]]
@@ -137,8 +137,8 @@ class Log:
         self.kinds.add("b")
         self.histogram[1] += 1
 
-    def assert_whole(self) -> None:
-        """The script's own names still lead to what is protected."""
+    def assert_references_intact(self) -> None:
+        """Assert that the script's references still point into the registered dict."""
         assert self.log["history"] is self.history
         assert self.history[1] is self.inner
         assert self.log["pair"][0] is self.best
@@ -148,38 +148,38 @@ class Log:
         assert self.log["histogram"] is self.histogram
 
 
-def test_nested_counters_are_put_back_into_the_objects_that_the_script_holds(tmp_path: Path) -> None:
+def test_retry_restores_nested_counters_in_place(tmp_path: Path) -> None:
     mine = Log()
-    protected = protecting(log=mine.log)
+    protected = register(log=mine.log)
     recorder = recorder_of(tmp_path, protected)
     before = serialization.to_bytes(protected.values())
     recorder.remember(0)
     for _ in range(2):
         mine.count()
         recorder.put_back(0)
-        mine.assert_whole()
+        mine.assert_references_intact()
         assert serialization.to_bytes(protected.values()) == before
 
 
-def test_nested_counters_are_received_into_the_objects_that_the_script_holds() -> None:
+def test_transfer_restores_nested_counters_in_place() -> None:
     mine, theirs = Log(), Log()
     mine.count()
-    source, target = protecting(log=mine.log), protecting(log=theirs.log)
-    moved(source, target)
-    theirs.assert_whole()
+    source, target = register(log=mine.log), register(log=theirs.log)
+    transfer(source, target)
+    theirs.assert_references_intact()
     assert theirs.inner == [2, 3, 4]
     assert serialization.to_bytes(target.values()) == serialization.to_bytes(source.values())
 
 
-def test_a_set_that_is_received_or_put_back_is_walked_through_as_before(tmp_path: Path) -> None:
-    # By 11 the 3 was moved on. Filled anew in the order in which it is walked through, the set has another.
+def test_transfer_and_retry_preserve_set_iteration_order(tmp_path: Path) -> None:
+    # 11 collides with 3, so rebuilding the set in its iteration order gives a different order.
     mine, theirs, frozen = {0, 3}, {0, 3}, frozenset({0, 3, 11})
     mine.add(11)
     theirs.add(11)
     order = list(mine)
-    assert list(set(order)) != order, "nothing that could go wrong"
-    source, target = protecting(log={"a": mine, "b": frozen}), protecting(log={"a": theirs, "b": frozen})
-    moved(source, target)
+    assert list(set(order)) != order, "the test needs a set whose copy has a different order"
+    source, target = register(log={"a": mine, "b": frozen}), register(log={"a": theirs, "b": frozen})
+    transfer(source, target)
     assert list(theirs) == order
     recorder = recorder_of(tmp_path, source)
     recorder.remember(0)
@@ -189,11 +189,11 @@ def test_a_set_that_is_received_or_put_back_is_walked_through_as_before(tmp_path
     assert source.others["log"]["b"] is frozen
 
 
-def test_a_redo_writes_into_nothing_that_the_lost_step_has_put_into_a_dict(tmp_path: Path) -> None:
+def test_retry_does_not_overwrite_objects_assigned_by_the_failed_step(tmp_path: Path) -> None:
     data, defaults = torch.ones(2), [1, 2]
     log = {"last": torch.zeros(2), "list": [0], "first": [5], "best": [6]}
     held = dict(log)
-    protected = protecting(log=log)
+    protected = register(log=log)
     recorder = recorder_of(tmp_path, protected)
     recorder.remember(0)
     log["last"], log["list"], log["best"] = data, defaults, log["first"]
@@ -205,19 +205,19 @@ def test_a_redo_writes_into_nothing_that_the_lost_step_has_put_into_a_dict(tmp_p
     assert all(log[name] is held[name] for name in held)
 
 
-def test_one_list_under_two_names_stays_one_and_takes_two_contents_as_two() -> None:
+def test_aliased_list_is_split_only_if_the_restored_contents_differ() -> None:
     shared = [1]
     log = {"now": shared, "best": shared}
-    protected = protecting(log=log)
+    protected = register(log=log)
     protected.load_values(protected.values())
     assert log["now"] is log["best"] is shared
     protected.load_values({"groups": {}, "others": {"log": {"now": [2], "best": [3]}}})
     assert log == {"now": [2], "best": [3]}
 
 
-def test_a_view_into_other_data_is_not_written_over() -> None:
+def test_restore_does_not_write_through_a_view() -> None:
     data = torch.ones(4, 2)
     log = {"last": data[0]}
-    protecting(log=log).load_values({"groups": {}, "others": {"log": {"last": torch.zeros(2)}}})
+    register(log=log).load_values({"groups": {}, "others": {"log": {"last": torch.zeros(2)}}})
     assert log["last"].tolist() == [0, 0]
     assert data.sum() == 8

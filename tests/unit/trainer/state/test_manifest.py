@@ -1,4 +1,4 @@
-"""What a rank says of its state: sorted into parts, equal identities where bytes must be equal, digests that tell."""
+"""The parts, identities and digests of a rank's state manifest."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from keepstep.core.replicas.table import PER_RANK
-from keepstep.trainer.state.manifest import BUFFERS, OPTIMIZER, PARAMETERS, REST, VALUES, Manifest
+from keepstep.trainer.state.manifest import BUFFERS, OPTIMIZER, OTHER_RANK_STATE, PARAMETERS, VALUES, Manifest
 from keepstep.trainer.state.registry import Protected
 
 
@@ -30,7 +30,7 @@ def by_part(manifest: Manifest) -> dict:
     return {part.part: part for part in manifest.parts()}
 
 
-def test_every_tensor_stands_in_its_part_with_name_size_and_type() -> None:
+def test_parts_list_tensor_names_sizes_and_dtypes() -> None:
     parts = by_part(Manifest(trained(), OWN, record_bytes=10_000))
     assert set(parts) == {PARAMETERS, OPTIMIZER, BUFFERS, VALUES, PER_RANK}
     assert parts[PARAMETERS].bytes == 4 * (3 * 4 + 4 + 4 + 4)
@@ -41,27 +41,27 @@ def test_every_tensor_stands_in_its_part_with_name_size_and_type() -> None:
     assert list(parts[BUFFERS].largest) == ["model.table"]
     assert parts[PER_RANK].bytes == 10_000
     assert parts[PER_RANK].tensors == 3
-    assert {"seen", REST, *OWN} == set(parts[PER_RANK].largest)
+    assert {"seen", OTHER_RANK_STATE, *OWN} == set(parts[PER_RANK].largest)
 
 
-def test_identity_is_structure_and_not_content() -> None:
+def test_identity_depends_on_structure_not_content() -> None:
     one, other, wider = (by_part(Manifest(p, OWN)) for p in (trained(), trained(seed=1), trained(width=5)))
     assert {n: p.identity for n, p in one.items()} == {n: p.identity for n, p in other.items()}
     assert one[PARAMETERS].identity != wider[PARAMETERS].identity
     assert one[OPTIMIZER].identity != wider[OPTIMIZER].identity
 
 
-def test_digests_tell_where_two_ranks_differ() -> None:
+def test_digests_identify_the_parts_that_differ() -> None:
     one, same, other = (Manifest(p, OWN).digests() for p in (trained(), trained(), trained(seed=1)))
     assert one == same
-    assert PER_RANK not in one, "what is one rank's own is compared with nobody's"
+    assert PER_RANK not in one, "per-rank state is not compared"
     differing = {part for part in one if one[part] != other[part]}
     assert differing == {PARAMETERS, OPTIMIZER, VALUES}
 
 
-def test_equal_sets_are_copies_however_each_process_walks_through_them() -> None:
-    one, other = set([0, 3, 11]), set([11, 3, 0])  # noqa: C405 - in this order each
-    assert list(one) != list(other), "nothing that could go wrong"
+def test_digests_ignore_set_iteration_order() -> None:
+    one, other = set([0, 3, 11]), set([11, 3, 0])  # noqa: C405  # the insertion order matters
+    assert list(one) != list(other), "the test needs sets with different orders"
     found = []
     for kinds in (one, other):
         protected = trained()
@@ -72,7 +72,7 @@ def test_equal_sets_are_copies_however_each_process_walks_through_them() -> None
     assert found[0] != Manifest(protected, OWN).digests()
 
 
-def test_a_large_tensor_is_compared_at_both_its_ends() -> None:
+def test_digest_samples_both_ends_of_a_large_tensor() -> None:
     found = []
     for place in (None, 0, -1):
         protected, model = Protected(), nn.Linear(1, 100_000, bias=False)
@@ -85,7 +85,7 @@ def test_a_large_tensor_is_compared_at_both_its_ends() -> None:
     assert len(set(found)) == 3
 
 
-def test_names_are_bounded() -> None:
+def test_number_of_listed_names_is_limited() -> None:
     protected = Protected()
     model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(40)))
     protected.add(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1))

@@ -1,4 +1,4 @@
-"""Optimizer state that is made to fit a twin's: whatever the parts are called, and however many they are."""
+"""Allocating optimizer state to match a replica's."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def trained(parameters: int, name: str = "model") -> tuple[Protected, torch.opti
     return protected, optimizer
 
 
-def test_a_slash_in_the_scripts_own_names_does_no_harm() -> None:
+def test_ensure_supports_names_that_contain_a_slash() -> None:
     source, _ = trained(3, "a/b")
     target, optimizer = trained(3, "a/b")
     optimizer.state.clear()
@@ -29,8 +29,8 @@ def test_a_slash_in_the_scripts_own_names_does_no_harm() -> None:
     assert sum("momentum_buffer" in name for name in target.tensors()) == 3
 
 
-def test_four_times_the_parameters_take_about_four_times_as_long() -> None:
-    """They took sixteen times: 5 s for a model of 2,000 parameters."""
+def test_ensure_time_is_linear_in_the_number_of_parameters() -> None:
+    """Regression test: a quadratic implementation took 5 s for 2,000 parameters."""
 
     def spent_s(parameters: int) -> float:
         (source, _), (target, optimizer) = trained(parameters), trained(parameters)

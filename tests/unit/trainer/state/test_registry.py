@@ -1,4 +1,4 @@
-"""What run.protect keeps: complete, named alike in every process, and put back bit for bit."""
+"""Registered state is complete, has the same names in every process, and is restored exactly."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class Training:
 
 
 def transfer(source, target):
-    """What a replacement receives: tensors in place, values through bytes."""
+    """Copy the state as a transfer does: tensors in place, values serialized."""
     target.protected.ensure(source.protected.spec())
     own = target.protected.tensors()
     sent = source.protected.tensors()
@@ -99,14 +99,14 @@ def transfer(source, target):
     )
 
 
-@pytest.mark.parametrize("rehearsed", [0, 2, 9])
+@pytest.mark.parametrize("warm_up_steps", [0, 2, 9])
 @pytest.mark.filterwarnings("ignore:Detected call of")
-def test_replacement_that_received_everything_trains_on_bit_for_bit(rehearsed):
+def test_replacement_continues_bit_exactly_after_a_transfer(warm_up_steps):
     source, target = Training(), Training(seed=1)
     source.protected.check()
     for index in range(5):
         source.step(index)
-    for index in range(rehearsed):
+    for index in range(warm_up_steps):
         target.step(index)
     transfer(source, target)
     assert target.everything() == source.everything()
@@ -116,7 +116,7 @@ def test_replacement_that_received_everything_trains_on_bit_for_bit(rehearsed):
     assert target.everything() == source.everything()
 
 
-def test_values_put_back_undo_a_step_and_are_not_changed_by_later_steps():
+def test_saved_values_are_unaffected_by_later_steps():
     training = Training()
     training.step(0)
     kept = training.protected.values()
@@ -149,7 +149,7 @@ def test_values_put_back_undo_a_step_and_are_not_changed_by_later_steps():
     ids=lambda make: getattr(make, "__name__", None) or f"{make.func.__name__} {make.keywords}",
 )
 @pytest.mark.filterwarnings("ignore:Detected call of", "ignore:Non-lazily")
-def test_state_of_every_optimizer_of_torch_is_made_and_received(make):
+def test_state_of_every_torch_optimizer_is_transferred(make):
     def training(seed):
         torch.manual_seed(seed)
         net = nn.Linear(4, 4)
@@ -183,7 +183,7 @@ def test_state_of_every_optimizer_of_torch_is_made_and_received(make):
     assert serialization.to_bytes(target.values()) == serialization.to_bytes(source.values())
 
 
-def test_names_are_the_scripts_own_and_bytes_are_listed_once():
+def test_tensors_use_the_scripts_names_and_list_tied_weights_once():
     training = Training()
     training.step(0)
     names = list(training.protected.tensors())
@@ -200,7 +200,7 @@ def test_superfluous_optimizer_state_is_dropped():
     assert not training.sgd.state and not training.adam.state
 
 
-def test_an_object_of_the_users_own_with_state_dict_moves_with_the_values():
+def test_custom_stateful_object_is_transferred():
     class Curriculum:
         def __init__(self):
             self.stage, self.means = 0, torch.zeros(2)
@@ -223,7 +223,7 @@ def test_an_object_of_the_users_own_with_state_dict_moves_with_the_values():
     assert theirs.stage == 3 and theirs.means.tolist() == [1.0, 2.0]
 
 
-def test_plain_optimizer_state_moves_with_the_values():
+def test_non_tensor_optimizer_state_is_transferred():
     class Counting(torch.optim.SGD):
         def step(self, closure=None):
             super().step(closure)
@@ -245,7 +245,7 @@ def test_plain_optimizer_state_moves_with_the_values():
     assert "count" not in optimizers[0].state[nets[0].weight]
 
 
-def test_another_model_at_the_twin_is_refused_by_name():
+def test_shape_mismatch_with_the_replica_is_rejected():
     small, large = Protected(), Protected()
     small.add(model=nn.Linear(2, 2))
     large.add(model=nn.Linear(2, 3))
@@ -265,57 +265,57 @@ def test_channels_last_weights_can_be_viewed_as_flat_memory():
 BATCH_NORM = ["model.norm.running_mean", "model.norm.running_var", "model.norm.num_batches_tracked"]
 
 
-def test_running_statistics_are_named_although_their_version_does_not_change():
+def test_running_statistics_are_reported_without_a_version_change():
     training = Training()
     training.protected.watch_mutations()
     version = training.net.norm.running_mean._version
     training.net(torch.ones(2, 3, 5, 5)).sum().backward()
-    assert training.net.norm.running_mean._version == version  # PyTorch's kernel does not raise it
-    assert training.protected.mutated_before_gate() == BATCH_NORM
+    assert training.net.norm.running_mean._version == version  # PyTorch's kernel does not increment it
+    assert training.protected.mutated_before_barrier() == BATCH_NORM
 
 
-def test_buffer_that_changes_behind_its_version_counter_is_found_in_the_first_steps():
-    class Sly(nn.Module):
+def test_buffer_write_through_data_is_detected_in_the_first_steps():
+    class HiddenWrite(nn.Module):
         def __init__(self):
             super().__init__()
             self.register_buffer("seen", torch.zeros(2))
             self.register_buffer("still", torch.zeros(2))
 
-    sly = Sly()
+    module = HiddenWrite()
     protected = Protected()
-    protected.add(model=sly)
+    protected.add(model=module)
     protected.watch_mutations()
-    assert protected.mutated_before_gate() == []
-    sly.seen.data.add_(1)
-    assert protected.mutated_before_gate() == ["model.seen"]
+    assert protected.mutated_before_barrier() == []
+    module.seen.data.add_(1)
+    assert protected.mutated_before_barrier() == ["model.seen"]
 
 
-def test_parameter_changed_in_place_is_noticed():
+def test_in_place_parameter_change_is_detected():
     training = Training()
     training.protected.watch_mutations()
     with torch.no_grad():
         training.net.head.weight.mul_(2)
-    assert training.protected.mutated_before_gate() == ["model.head.weight", *BATCH_NORM]
+    assert training.protected.mutated_before_barrier() == ["model.head.weight", *BATCH_NORM]
 
 
-def test_buffer_replaced_by_another_object_is_noticed():
+def test_replaced_buffer_is_detected():
     net = nn.Module()
     net.register_buffer("mask", torch.zeros(2))
     protected = Protected()
     protected.add(model=net)
     protected.watch_mutations()
     net.mask = torch.zeros(2)
-    assert protected.mutated_before_gate() == ["model.mask"]
+    assert protected.mutated_before_barrier() == ["model.mask"]
 
 
-def test_update_of_the_last_step_does_not_count():
+def test_previous_update_is_not_reported_as_a_mutation():
     training = Training()
     training.step(0)
     training.protected.watch_mutations()
-    assert training.protected.mutated_before_gate() == BATCH_NORM
+    assert training.protected.mutated_before_barrier() == BATCH_NORM
 
 
-def test_each_steps_bookkeeping_is_cheap():
+def test_per_step_bookkeeping_is_cheap():
     layers = [nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)) for _ in range(50)]
     net = nn.Sequential(*layers)
     optimizer = torch.optim.AdamW(net.parameters())
@@ -325,16 +325,16 @@ def test_each_steps_bookkeeping_is_cheap():
     def each_step():
         protected.values()
         protected.watch_mutations()
-        protected.mutated_before_gate()
+        protected.mutated_before_barrier()
 
     assert min(timeit.repeat(each_step, number=10, repeat=10)) / 10 < 5e-3  # 0.3 ms when idle
 
 
-# ---- refusals -----------------------------------------------------------------------------------
+# ---- unsupported state --------------------------------------------------------------------------
 
 
-def refused(says, **objects):
-    with pytest.raises(UsageError, match=says):
+def assert_rejected(message, **objects):
+    with pytest.raises(UsageError, match=message):
         protect_and_check(objects)
 
 
@@ -344,27 +344,27 @@ def protect_and_check(objects):
     protected.check()
 
 
-def test_objects_without_state_are_refused_by_name():
+def test_stateless_objects_are_rejected():
     class Half:
         def state_dict(self):
             return {}
 
-    refused("answer.*int has no state", answer=42)
-    refused(r"net.*neither parameters nor buffers", net=nn.ReLU())
-    refused(r"half.*Half has no load_state_dict", half=Half())
-    refused(r"give it one, or protect a dict", half=Half())
+    assert_rejected(r"answer.*int has no state_dict\(\) and load_state_dict", answer=42)
+    assert_rejected(r"net.*neither parameters nor buffers", net=nn.ReLU())
+    assert_rejected(r"half.*Half has no load_state_dict", half=Half())
+    assert_rejected(r"Implement it, or keep the object's data in a dict", half=Half())
 
 
-def test_trainable_parameter_without_a_protected_optimizer_is_refused_by_name():
+def test_trainable_parameter_without_a_registered_optimizer_is_rejected():
     net = Net()
-    refused(
+    assert_rejected(
         r"model\.norm\.weight is trainable.*run\.protect",
         model=net,
         o=torch.optim.SGD(net.conv.parameters(), lr=1),
     )
 
 
-def test_frozen_and_averaged_models_and_foreign_parameters_are_fine():
+def test_frozen_and_averaged_models_and_extra_parameters_are_accepted():
     net, teacher, other = nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2)
     protected = Protected()
     protected.add(
@@ -377,17 +377,17 @@ def test_frozen_and_averaged_models_and_foreign_parameters_are_fine():
     assert "optimizer.group0.2" in protected.tensors()
 
 
-def test_lbfgs_and_zero_are_refused():
+def test_lbfgs_and_zero_are_rejected():
     net = nn.Linear(2, 2)
-    refused("LBFGS", optimizer=torch.optim.LBFGS(net.parameters()))
+    assert_rejected("LBFGS", optimizer=torch.optim.LBFGS(net.parameters()))
 
     class ZeroRedundancyOptimizer(torch.optim.SGD):
         pass
 
-    refused("fully_shard", optimizer=ZeroRedundancyOptimizer(net.parameters(), lr=1))
+    assert_rejected("fully_shard", optimizer=ZeroRedundancyOptimizer(net.parameters(), lr=1))
 
 
-def test_optimizer_in_backward_is_refused():
+def test_optimizer_in_backward_is_rejected():
     net = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(net.parameters(), lr=1)
 
@@ -395,10 +395,10 @@ def test_optimizer_in_backward_is_refused():
         optimizer.step()
 
     net.weight.register_post_accumulate_grad_hook(hook)
-    refused("stepped during backward", model=net, optimizer=optimizer)
+    assert_rejected("stepped during backward", model=net, optimizer=optimizer)
 
 
-def test_harmless_gradient_hooks_are_not_refused():
+def test_harmless_gradient_hooks_are_accepted():
     net = nn.Linear(2, 2)
     net.weight.register_post_accumulate_grad_hook(lambda parameter: parameter.grad.mul_(2))
     protected = Protected()
@@ -406,35 +406,35 @@ def test_harmless_gradient_hooks_are_not_refused():
     protected.check()
 
 
-def test_code_within_a_state_is_refused_with_its_path():
-    refused(r"counters: .*callback.* holds a ", counters={"callback": len})
+def test_function_in_state_is_rejected_with_its_path():
+    assert_rejected(r"counters: .*callback.* holds a ", counters={"callback": len})
 
 
-def test_large_state_outside_of_modules_is_refused():
-    refused("20 MiB of tensors", ema={"weights": torch.zeros(5 << 20)})
+def test_large_state_outside_modules_is_rejected():
+    assert_rejected("20 MiB of tensors", ema={"weights": torch.zeros(5 << 20)})
 
 
-def test_a_name_is_given_once():
+def test_duplicate_name_is_rejected():
     protected = Protected()
     protected.add(counters={})
-    with pytest.raises(UsageError, match="already protected"):
+    with pytest.raises(UsageError, match="already registered"):
         protected.add_per_rank(counters={})
-    with pytest.raises(UsageError, match="choose another one"):
+    with pytest.raises(UsageError, match="Choose a different name"):
         protected.add(counters={})
 
 
-def test_a_parameter_group_that_a_twin_has_added_is_refused_with_the_cure():
+def test_extra_parameter_group_on_the_replica_is_rejected():
     net = nn.Linear(2, 2)
     source, target = Protected(), Protected()
     source.add(optimizer=torch.optim.SGD([{"params": [net.weight]}, {"params": [net.bias]}], lr=1))
     target.add(optimizer=torch.optim.SGD([net.weight], lr=1))
     with pytest.raises(
-        UsageError, match=r"1 parameter groups here and 2 at its twin: add every group before"
+        UsageError, match=r"1 parameter groups on this worker but 2 on its replica\. Add all groups before"
     ):
         target.load_values(source.values())
 
 
-def test_values_for_an_object_that_is_not_protected_here_are_refused():
+def test_values_of_an_unregistered_object_are_rejected():
     source, target = Protected(), Protected()
     source.add(counters={"a": 1})
     with pytest.raises(UsageError, match="counters"):
@@ -444,7 +444,7 @@ def test_values_for_an_object_that_is_not_protected_here_are_refused():
 # ---- fingerprints -------------------------------------------------------------------------------
 
 
-def test_digest_tells_dtype_shape_and_every_bit_apart():
+def test_digest_distinguishes_dtype_shape_and_bits():
     zero = torch.zeros(4)
     others = [
         -zero,
@@ -461,7 +461,7 @@ def test_digest_tells_dtype_shape_and_every_bit_apart():
     )
 
 
-def test_digest_does_not_depend_on_the_layout_in_memory():
+def test_digest_does_not_depend_on_memory_layout():
     matrix = torch.arange(6.0).reshape(2, 3)
     assert fingerprint.digest(matrix.t().contiguous().t()) == fingerprint.digest(matrix)
     for dtype in (torch.bfloat16, torch.bool, torch.uint8, torch.complex64, torch.float8_e4m3fn):

@@ -1,4 +1,4 @@
-"""The codec's promises: what it takes comes back exactly; what it does not take is refused by its path."""
+"""Supported values round-trip exactly, and unsupported ones are rejected with their path."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from keepstep.trainer.state.serialization import UnpackableError, from_bytes, pa
 
 
 def exactly(left: Any, right: Any) -> bool:
-    """Same types all the way down, same bits, same order."""
+    """Return whether two values have the same types, bits and order at every level."""
     if type(left) is not type(right):
         return False
     if isinstance(left, float):
@@ -87,7 +87,7 @@ EXAMPLES: list[Any] = [
     "plain",
     'quote " backslash \\ \x00 \x7f \n',
     "\u00fc\U0001f600\u2028",
-    "\ud83d\ude00",  # two lone surrogates, not the one character that JSON would make of them
+    "\ud83d\ude00",  # two lone surrogates, which JSON would merge into one character
     b"",
     bytes(range(256)),
     bytearray(b"x"),
@@ -168,7 +168,7 @@ TENSORS = [
 
 
 @pytest.mark.parametrize("value", EXAMPLES, ids=lambda value: type(value).__name__)
-def test_a_value_comes_back_exactly(value: Any) -> None:
+def test_value_round_trips_exactly(value: Any) -> None:
     for wrapped in (value, [value], {"k": (value,)}):
         assert exactly(from_bytes(to_bytes(wrapped)), wrapped)
         data, tensors = pack(wrapped)
@@ -177,7 +177,7 @@ def test_a_value_comes_back_exactly(value: Any) -> None:
 
 
 @pytest.mark.parametrize("tensor", TENSORS, ids=lambda value: f"{type(value).__name__}-{value.dtype}")
-def test_a_tensor_comes_back_exactly(tensor: torch.Tensor) -> None:
+def test_tensor_round_trips_exactly(tensor: torch.Tensor) -> None:
     assert exactly(from_bytes(to_bytes({"a": [tensor]})), {"a": [tensor]})
     data, tensors = pack({"a": tensor, "again": (tensor,)})
     assert len(tensors) == 1 and tensors[0] is tensor
@@ -185,7 +185,7 @@ def test_a_tensor_comes_back_exactly(tensor: torch.Tensor) -> None:
     assert back["a"] is tensor and back["again"][0] is tensor
 
 
-def test_unpacked_tensors_are_the_callers_own_and_writable() -> None:
+def test_unpack_uses_the_given_tensors_and_from_bytes_returns_writable_copies() -> None:
     mine = torch.zeros(3)
     data, _ = pack({"w": mine, "n": 1})
     received = torch.ones(3)
@@ -195,7 +195,7 @@ def test_unpacked_tensors_are_the_callers_own_and_writable() -> None:
     assert mine.sum() == 0 and copy.sum() == 3
 
 
-def test_an_optimizer_and_a_scheduler_come_back_and_continue_bit_for_bit() -> None:
+def test_deserialized_optimizer_and_scheduler_continue_bit_exactly() -> None:
     def make() -> tuple[torch.nn.Module, torch.optim.Optimizer, Any]:
         torch.manual_seed(0)
         model = torch.nn.Linear(4, 4)
@@ -249,7 +249,7 @@ values = st.recursive(
 
 @settings(max_examples=200, deadline=None)
 @given(values)
-def test_any_nest_of_values_comes_back_exactly(value: Any) -> None:
+def test_arbitrary_nested_value_round_trips_exactly(value: Any) -> None:
     assert exactly(from_bytes(to_bytes(value)), value)
 
 
@@ -257,7 +257,7 @@ class Dict(dict[str, int]):
     """A subclass may carry more than its items."""
 
 
-def itself() -> list[Any]:
+def self_referential() -> list[Any]:
     loop: list[Any] = []
     loop.append(loop)
     return loop
@@ -275,22 +275,22 @@ def itself() -> list[Any]:
         ({"k": {len: 1}}, "k[<built-in function len>] (the key): builtin_function_or_method"),
         ({"f": collections.defaultdict(lambda: 0)}, "f: defaultdict of '<lambda>'"),
         (collections.deque([torch.Generator()]), "[0]: Generator"),
-        ({"w": torch.ones(2, requires_grad=True) * 2}, "w: Tensor (with a graph: detach it)"),
+        ({"w": torch.ones(2, requires_grad=True) * 2}, "w: Tensor (part of an autograd graph; detach it)"),
         ({"w": torch.eye(2).to_sparse()}, "w: Tensor (torch.sparse_coo)"),
         ({"o": np.array([None])}, "o: ndarray of object"),
         ({"v": np.zeros(1, [("a", "i4")])}, "v: ndarray of [('a', '<i4')]"),
-        (itself(), "list nested deeper than 200, or in itself"),
+        (self_referential(), "list that is self-referential or nested deeper than 200"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_is_no_data_is_refused_by_its_path(value: Any, message: str) -> None:
-    for refuse in (pack, to_bytes):
+def test_unsupported_value_is_rejected_with_its_path(value: Any, message: str) -> None:
+    for serialize in (pack, to_bytes):
         with pytest.raises(UnpackableError) as caught:
-            refuse(value)
+            serialize(value)
         assert str(caught.value).endswith(message)
 
 
-def test_malformed_bytes_are_refused_and_nothing_else_happens() -> None:
+def test_malformed_bytes_raise_only_wire_error() -> None:
     rng = random.Random(0)
     good = to_bytes({"t": torch.arange(5), "r": random.getstate(), "n": np.arange(3), "x": [1, (2.5, "s")]})
     for bad in (b"", b"KSV1", good[:-1], b"XXXX" + good[4:], good[:8] + b"[" * 5000):
@@ -306,7 +306,7 @@ def test_malformed_bytes_are_refused_and_nothing_else_happens() -> None:
             pass
 
 
-def test_costs_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_speed_is_comparable_to_pickle(capsys: pytest.CaptureFixture[str]) -> None:
     record = {
         "torch": torch.get_rng_state(),
         "python": random.getstate(),
@@ -314,13 +314,13 @@ def test_costs_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
         "cursor": {"epoch": 1, "batch": 17, "seed": 3, "done": False, "lr": 1e-3, "name": os.sep},
     }
     data, pickled = to_bytes(record), pickle.dumps(record)
-    rivals: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
+    benchmarks: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
         "to_bytes": (lambda: to_bytes(record), lambda: pickle.dumps(record)),
-        "from_bytes": (lambda: from_bytes(data), lambda: pickle.loads(pickled)),  # noqa: S301 - our own
+        "from_bytes": (lambda: from_bytes(data), lambda: pickle.loads(pickled)),  # noqa: S301  # trusted input
     }
-    for name, actions in rivals.items():
+    for name, actions in benchmarks.items():
         best = [float("inf")] * 2
-        for _ in range(10):  # by turns: how fast a shared machine is changes all the time
+        for _ in range(10):  # interleaved, because the speed of a shared machine varies
             for which, action in enumerate(actions):
                 begin = time.perf_counter()
                 for _ in range(100):
@@ -330,4 +330,4 @@ def test_costs_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
         with capsys.disabled():
             text = f"{name} of a typical record ({len(data)} bytes) {own:.1f} us, pickle {other:.1f} us"
             print(f"\n  values: {text}", end="")
-        assert own < 1.5 * other  # about half of it, mostly
+        assert own < 1.5 * other  # typically about half of pickle's time

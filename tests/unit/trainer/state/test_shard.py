@@ -1,4 +1,4 @@
-"""Twins have one identity, other shards and stages another; a spare can be turned into another rank in place."""
+"""Shard identities of replicas, shards and pipeline stages, and changing a spare's rank in place."""
 
 from __future__ import annotations
 
@@ -32,22 +32,24 @@ WORLD = 4
 
 
 def replica_ranks(tensors: Mapping[str, Tensor], world_size: int) -> tuple[int, ...] | None:
-    """Global ranks that hold the same bytes as this one, itself included; None when meshes do not tell.
+    """Return the global ranks that hold this rank's shard, including itself, or None if the meshes do not
+    say.
 
-    Plain tensors count as held by all ranks, which pipeline stages contradict: compare identities then.
+    Plain tensors count as replicated on all ranks. That is wrong for pipeline stages; compare identities for
+    those.
     """
-    twins = set(range(world_size))
+    replicas = set(range(world_size))
     for tensor in tensors.values():
         if (spec := _spec_of(tensor)) is not None:
-            ranks = _twins_in(spec.mesh, _sharded_dims(spec))
+            ranks = _replicas_in(spec.mesh, _sharded_dims(spec))
             if ranks is None:
                 return None
-            twins &= ranks
-    return tuple(sorted(twins))
+            replicas &= ranks
+    return tuple(sorted(replicas))
 
 
-def _twins_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
-    """Ranks of the root mesh that share this rank's coordinates along the sharded dimensions."""
+def _replicas_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
+    """Return the ranks of the root mesh that share this rank's coordinates along the sharded dimensions."""
     root = mesh._get_root_mesh()
     here = root.get_coordinate()
     if here is None or mesh.mesh_dim_names is None or root.mesh_dim_names is None:
@@ -66,7 +68,7 @@ def _twins_in(mesh: DeviceMesh, sharded: Sequence[int]) -> set[int] | None:
 
 
 def in_child(function, *arguments):
-    """Call in a forked process: torch keeps meshes in caches, so a process can be built as one rank only."""
+    """Call `function` in a forked process. torch caches meshes, so a process can be built as only one rank."""
     context = multiprocessing.get_context("fork")
     here, there = context.Pipe(duplex=False)
 
@@ -79,7 +81,7 @@ def in_child(function, *arguments):
     child = context.Process(target=answer)
     child.start()
     try:
-        assert here.poll(60), "the child does not answer"
+        assert here.poll(60), "the child did not respond"
         result, error = here.recv()
     finally:
         child.kill()
@@ -142,7 +144,7 @@ def structures(rank):
             model = build()
             protected = Protected()
             protected.add(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=1))
-            if name.startswith("tp"):  # in DDP its parameters are no longer the module's after this
+            if name.startswith("tp"):  # inside DDP, forward removes the parameters from the module
                 model(torch.ones(1, 8))
             tensors = protected.parameters()
             found[name] = shard_identity(tensors), describe(tensors), replica_ranks(tensors, WORLD)
@@ -158,7 +160,7 @@ def of_all_ranks():
 
 
 @pytest.mark.parametrize(
-    ("name", "groups", "words"),
+    ("name", "groups", "description"),
     [
         ("replicated", [{0, 1, 2, 3}], "a whole copy"),
         ("hsdp", [{0, 2}, {1, 3}], "shard 1 of 2 along mesh dimension 'shard'"),
@@ -167,13 +169,13 @@ def of_all_ranks():
         ("fsdp", [{0}, {1}, {2}, {3}], "shard 3 of 4 along mesh dimension '0'"),
     ],
 )
-def test_twins_and_only_twins_share_an_identity(name, groups, words, of_all_ranks):
+def test_only_replicas_share_an_identity(name, groups, description, of_all_ranks):
     found = [ranks[name] for ranks in of_all_ranks]
     for one in range(WORLD):
-        twins = next(group for group in groups if one in group)
-        assert {other for other in range(WORLD) if found[other][0] == found[one][0]} == twins
-        assert set(found[one][2]) == twins
-    assert found[WORLD - 1][1] == words
+        replicas = next(group for group in groups if one in group)
+        assert {other for other in range(WORLD) if found[other][0] == found[one][0]} == replicas
+        assert set(found[one][2]) == replicas
+    assert found[WORLD - 1][1] == description
 
 
 def test_pipeline_stages_differ_by_their_names(of_all_ranks):
@@ -186,7 +188,7 @@ def test_pipeline_stages_differ_by_their_names(of_all_ranks):
 
 @contextmanager
 def elastic_world(rank):
-    """The registry of elastic groups of a spare that builds the script's model alone."""
+    """Yield the process group registry of a spare that builds the model without peers."""
     registry = Groups(WORLD)
     registry.settle(place=Place.SETUP, solo=True)
     process_group.register(registry, devices=["cpu"])
@@ -195,7 +197,7 @@ def elastic_world(rank):
 
 
 def seen_by_torch(registry, model):
-    """Everything that depends on the rank: groups, meshes, FSDP's own copies."""
+    """Return everything that depends on the rank: groups, meshes and the ranks that FSDP stores."""
     parameters = dict(model.named_parameters())
     mesh = next(iter(parameters.values())).device_mesh
     states = [module._get_fsdp_state() for module in model.modules() if hasattr(module, "_get_fsdp_state")]
@@ -218,11 +220,11 @@ def built_as(rank):
         return seen_by_torch(registry, hsdp())
 
 
-def built_then_made(old, new):
+def built_then_reranked(old, new):
     with elastic_world(old) as registry:
         model = hsdp()
         before = seen_by_torch(registry, model)
-        model(torch.ones(2, 8)).sum().backward()  # as a rehearsal does: caches are filled
+        model(torch.ones(2, 8)).sum().backward()  # fill the caches, as a warm-up does
         reranker = Reranker(list(registry), [model])
         start_s = time.perf_counter()
         reranker.apply(old, new)
@@ -230,9 +232,9 @@ def built_then_made(old, new):
 
 
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (3, 0)])
-def test_spare_built_as_one_rank_becomes_another_in_every_place_that_torch_looks(old, new):
+def test_reranked_spare_equals_one_built_as_the_new_rank(old, new):
     expected = in_child(built_as, new)
-    before, after, took_s = in_child(built_then_made, old, new)
+    before, after, took_s = in_child(built_then_reranked, old, new)
     assert before != expected and before == in_child(built_as, old)
     assert after == expected
     assert took_s < 1  # 2 ms when idle
@@ -243,7 +245,7 @@ def uneven():
         model = hsdp(features=5)
         before = seen_by_torch(registry, model)
         reranker = Reranker(list(registry), [model])
-        reranker.check(2, 0)  # the same shard, elsewhere
+        reranker.check(2, 0)  # the same shard in another replica
         try:
             reranker.apply(2, 1)
         except UsageError as error:
@@ -251,9 +253,9 @@ def uneven():
         return "accepted", False
 
 
-def test_uneven_shards_are_refused_and_nothing_is_changed():
+def test_uneven_shards_are_rejected_without_changes():
     text, unchanged = in_child(uneven)
-    assert "they hold (3, 5) and (2, 5)" in text and unchanged
+    assert "have shapes (3, 5) and (2, 5)" in text and unchanged
 
 
 def without_mesh(new):
@@ -263,8 +265,10 @@ def without_mesh(new):
         return [group.getRank() for group in registry]
 
 
-def test_group_without_a_mesh_that_lacks_the_new_rank_is_refused():
-    with pytest.raises(UsageError, match=r"group of ranks \[0, 1\] cannot be told"):
+def test_meshless_group_without_the_new_rank_is_rejected():
+    with pytest.raises(
+        UsageError, match=r"cannot infer which process group replaces the group of ranks \[0, 1\]"
+    ):
         in_child(without_mesh, 3)
     assert in_child(without_mesh, 0) == [0, 0]
 
@@ -272,12 +276,12 @@ def test_group_without_a_mesh_that_lacks_the_new_rank_is_refused():
 # ---- protected state of sharded models ----------------------------------------------------------
 
 
-def what_is_refused(kind):
-    """Of a wrapped model that is protected itself, in parts, and not at all beside its optimizer."""
+def registration_errors(kind):
+    """Return the errors from registering an optimizer with all, part and none of its wrapped model."""
     with elastic_world(1):
         wrappers.note_new_ones()
         model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8))
-        model[0].register_buffer("angles", torch.ones(1), persistent=False)  # the script makes it anew
+        model[0].register_buffer("angles", torch.ones(1), persistent=False)  # the script recreates it
         if kind == "ddp":
             wrapped = DistributedDataParallel(model)
         else:
@@ -298,14 +302,14 @@ def what_is_refused(kind):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "hsdp"])
-def test_an_optimizer_alone_is_refused_where_buffers_of_the_wrapped_model_would_be_lost(kind):
-    whole, parts, alone = in_child(what_is_refused, kind)
+def test_optimizer_without_the_wrapped_models_buffers_is_rejected(kind):
+    whole, parts, alone = in_child(registration_errors, kind)
     assert whole == parts == ""
     assert alone.startswith("1.running_mean is a buffer of the ") and "run.protect(model=" in alone
 
 
 def sharded_training():
-    """A hot spare's optimizer state, made by `ensure` alone, against that of a rank that trained."""
+    """Compare a hot spare's optimizer state, allocated by `ensure`, with that of a rank that trained."""
     with elastic_world(1):
         parts = []
         for _ in range(2):
@@ -321,7 +325,7 @@ def sharded_training():
         def step(model, optimizer, protected):
             protected.watch_mutations()
             model(torch.ones(2, 8)).pow(2).sum().backward()
-            mutated = protected.mutated_before_gate()
+            mutated = protected.mutated_before_barrier()
             optimizer.step()
             optimizer.zero_grad()
             return mutated
@@ -340,9 +344,9 @@ def sharded_training():
         return mutated, equal, shapes, kinds
 
 
-def test_sharded_state_is_named_made_and_received_as_local_parts():
+def test_sharded_state_is_transferred_as_local_shards():
     mutated, equal, shapes, kinds = in_child(sharded_training)
-    assert mutated == [[], []]  # FSDP's own moves between sharded and whole are no mutation
+    assert mutated == [[], []]  # FSDP's unsharding and resharding is not a mutation
     assert equal
     assert shapes["model.0.weight"] == shapes["optimizer/model.1.weight/exp_avg_sq"] == (4, 8)
     assert kinds == {"DTensor"}

@@ -1,4 +1,4 @@
-"""An optimizer that wraps another is protected with all that both hold, or refused by name."""
+"""The state of a wrapper optimizer and its inner optimizer is protected in full, or the wrapper is rejected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.trainer.state.registry import Protected
 
 
 class Lookahead(Optimizer):
-    """As it is widely copied: slow weights follow the fast ones at every second update (Zhang et al. 2019)."""
+    """A common implementation: slow weights follow the fast ones every second update (Zhang et al. 2019)."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.optimizer, self.param_groups = optimizer, optimizer.param_groups
@@ -41,7 +41,7 @@ class Lookahead(Optimizer):
 
 
 class Prepared(Optimizer):
-    """As accelerate wraps one: everything is the other's."""
+    """Like Accelerate's wrapper, delegates all state to the inner optimizer."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.optimizer = optimizer
@@ -54,14 +54,14 @@ class Prepared(Optimizer):
 
 
 class Counting(Prepared):
-    """Decides by a number of its own."""
+    """Has an extra counter in its `state_dict`."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"optimizer": self.optimizer.state_dict(), "updates": 3}
 
 
 class Outdated(Lookahead):
-    """Asks PyTorch for a part of its state, without having called its constructor."""
+    """Calls `Optimizer.state_dict` without having called `Optimizer.__init__`."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"slow_state": Optimizer.state_dict(self)["state"]}
@@ -84,7 +84,7 @@ class Training:
         return digests(self.protected.tensors())
 
 
-def test_slow_weights_move_to_a_replacement_that_trains_on_bit_for_bit() -> None:
+def test_lookahead_slow_weights_are_transferred_exactly() -> None:
     source, target = Training(), Training()
     source.train(3)
     target.protected.ensure(source.protected.spec())
@@ -97,20 +97,20 @@ def test_slow_weights_move_to_a_replacement_that_trains_on_bit_for_bit() -> None
     assert "optimizer/model.weight/momentum_buffer" in own
 
 
-def test_a_wrapper_without_a_state_of_its_own_is_known_by_the_one_inside() -> None:
+def test_stateless_wrapper_registers_only_the_inner_optimizer() -> None:
     inner, protected = SGD(nn.Linear(1, 1).parameters()), Protected()
     protected.add(optimizer=Prepared(inner))
     assert protected.optimizers == {"optimizer": inner}
 
 
-def test_a_wrapper_that_cannot_tell_its_state_is_protected_all_the_same() -> None:
+def test_wrapper_with_a_failing_state_dict_is_still_registered() -> None:
     outdated, protected = Outdated(SGD(nn.Linear(1, 1).parameters())), Protected()
     protected.add(o=outdated)
     assert protected.optimizers == {"o": outdated.optimizer, "o.Outdated": outdated}
 
 
-def test_a_wrapper_with_a_number_of_its_own_is_refused_by_name() -> None:
+def test_wrapper_with_extra_state_is_rejected() -> None:
     with pytest.raises(
-        UsageError, match=r"run\.protect\(o=.*Counting keeps 'updates' beside the state of the SGD"
+        UsageError, match=r"run\.protect\(o=.*Counting stores 'updates' outside the state of the wrapped SGD"
     ):
         Protected().add(o=Counting(SGD(nn.Linear(1, 1).parameters())))

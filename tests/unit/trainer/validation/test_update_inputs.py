@@ -1,4 +1,4 @@
-"""Whatever steers an update and was not named is refused by name; what a named object covers is not."""
+"""Unregistered optimizers and schedulers are rejected, unless a registered object covers their state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ notice_schedulers()  # as `keepstep.init` does
 
 
 class Script:
-    """A model and its optimizer; `begin` names them, and whatever else a test names."""
+    """A model and its optimizer. `begin` registers them together with any other given objects."""
 
     def __init__(self) -> None:
         self.model = nn.Linear(2, 2)
@@ -28,17 +28,17 @@ class Script:
         protected.add(model=self.model, optimizer=self.optimizer, **named)
         return Unnamed(protected)
 
-    def update(self, unnamed: Unnamed, *optimizers: Optimizer) -> None:
-        """What the gate does in a block with these updates."""
+    def update(self, checker: Unnamed, *optimizers: Optimizer) -> None:
+        """Run these updates with the checks that the commit barrier makes."""
         self.model(torch.ones(1, 2)).sum().backward()
         for optimizer in optimizers:
-            unnamed.refuse_states()
-            unnamed.meet(optimizer)
+            checker.refuse_states()
+            checker.meet(optimizer)
             optimizer.step()
 
 
 class Sharpness(SGD):
-    """As SAM does it: the update itself is made by an optimizer inside, with a state of its own."""
+    """Like SAM, delegates the update to an inner optimizer that has its own state."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1, momentum=0.9)
@@ -46,45 +46,45 @@ class Sharpness(SGD):
 
 
 class Container(Optimizer):
-    """Works through another optimizer, whose groups and state are its own."""
+    """Delegates to another optimizer and shares its groups and state."""
 
     def __init__(self, part: Optimizer) -> None:
         super().__init__(part.param_groups, {})
         self.part, self.param_groups, self.state = part, part.param_groups, part.state
 
 
-def test_a_second_optimizer_of_the_same_parameters_is_refused_once_it_has_a_state() -> None:
+def test_second_optimizer_for_the_same_parameters_is_rejected_once_it_has_state() -> None:
     script = Script()
     second = torch.optim.Adam(script.model.parameters())
-    unnamed = script.begin()
-    script.update(unnamed, script.optimizer, second)
+    checker = script.begin()
+    script.update(checker, script.optimizer, second)
     with pytest.raises(UsageError, match="Adam is not protected: its state would be lost"):
-        script.update(unnamed, script.optimizer)
+        script.update(checker, script.optimizer)
     script.update(script.begin(second=second), script.optimizer, second, script.optimizer)
 
 
-def test_the_optimizer_inside_a_named_one_is_refused_under_the_name_that_it_has_there() -> None:
+def test_inner_optimizer_is_rejected_by_its_attribute_name() -> None:
     script = Script()
     script.optimizer = outer = Sharpness(script.model.parameters())
-    unnamed = script.begin()
-    script.update(unnamed, outer.base_optimizer)
+    checker = script.begin()
+    script.update(checker, outer.base_optimizer)
     with pytest.raises(UsageError, match=r"SGD is not protected.*run\.protect\(base_optimizer=\.\.\.\)"):
-        script.update(unnamed, outer.base_optimizer)
+        script.update(checker, outer.base_optimizer)
 
 
-def test_optimizers_without_a_state_or_with_that_of_a_named_one_are_accepted() -> None:
+def test_optimizers_with_no_state_or_shared_state_are_accepted() -> None:
     script = Script()
     part = script.optimizer
     script.optimizer = Container(part)
     plain = SGD(script.model.parameters(), lr=0.1)
-    unnamed = script.begin()
+    checker = script.begin()
     for _ in range(3):
-        script.update(unnamed, part, plain)
+        script.update(checker, part, plain)
     assert part.state and not plain.state
 
 
 @pytest.mark.parametrize("others", [(), ("StepLR",)])
-def test_a_plateau_scheduler_is_refused_although_it_leaves_no_mark(others: tuple[str, ...]) -> None:
+def test_unregistered_plateau_scheduler_is_rejected(others: tuple[str, ...]) -> None:
     script = Script()
     plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer)
     named = {name: getattr(lr_scheduler, name)(script.optimizer, 1) for name in others}
@@ -93,7 +93,7 @@ def test_a_plateau_scheduler_is_refused_although_it_leaves_no_mark(others: tuple
     script.begin(plateau=plateau, **named).meet(script.optimizer)
 
 
-def test_a_second_scheduler_is_refused_and_one_of_another_optimizer_is_not() -> None:
+def test_second_scheduler_is_rejected_unless_it_belongs_to_another_optimizer() -> None:
     script, elsewhere = Script(), Script()
     first, second = (lr_scheduler.StepLR(script.optimizer, size) for size in (1, 2))
     foreign = lr_scheduler.StepLR(elsewhere.optimizer, 1)
@@ -105,7 +105,7 @@ def test_a_second_scheduler_is_refused_and_one_of_another_optimizer_is_not() -> 
 
 def test_schedulers_are_protected_with_the_object_that_holds_them() -> None:
     class Prepared:
-        """As accelerate wraps a scheduler."""
+        """Like Accelerate's scheduler wrapper."""
 
         def __init__(self, scheduler: Any) -> None:
             self.scheduler = scheduler
