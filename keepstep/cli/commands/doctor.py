@@ -93,11 +93,20 @@ def _show(check: Check) -> None:
         console.print(Text(f"{'':8}-> {check.fix}", style="dim"))
 
 
+# Scripts select checks by name, so the JSON keeps the names of release 0.1.0.
+_JSON_NAMES = {"torch internals": "torch's own pieces"}
+
+
 def _print_json(found: list[Check]) -> None:
     import json
 
     rows = [
-        {"name": c.name, "outcome": c.outcome, "found": c.found, "cure": c.fix if c.outcome != "ok" else ""}
+        {
+            "name": _JSON_NAMES.get(c.name, c.name),
+            "outcome": c.outcome,
+            "found": c.found,
+            "cure": c.fix if c.outcome != "ok" else "",
+        }
         for c in found
     ]
     report = {"ok": all(c.outcome != "failed" for c in found), "checks": rows}

@@ -256,16 +256,16 @@ def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.M
     assert (check.outcome, check.found) == ("warning", "PyTorch 2.15.1, without CUDA")
     assert "torch==2.13.*" in check.fix
     monkeypatch.setattr(torch, "__version__", "2.15.1")
-    line = torch_compat.explain([torch_compat.Missing("torch.thing", torch_compat.GATE, "is missing")])
+    line = torch_compat.explain([torch_compat.Missing("torch.thing", torch_compat.COMMIT_BARRIER, "is missing")])
     assert line.startswith("PyTorch 2.15.1: torch.thing is missing") and line.endswith(
-        "needs PyTorch 2.11 to 2.14"
+        "requires PyTorch 2.11 to 2.14"
     )
 
 
 def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="a piece")
     assert code == 1
-    check = outcomes(answer)["torch internals"]
+    check = outcomes(answer)["torch's own pieces"]
     assert check["outcome"] == "failed"
     assert "torch.nn.parallel.DistributedDataParallel._update_process_group is missing" in check["found"]
     assert "unprotected" in check["cure"]
