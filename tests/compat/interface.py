@@ -138,7 +138,7 @@ def static() -> Iterator[str]:
         yield f"static file {path.relative_to(root)}"
     rules = (root / "deploy/prometheus/keepstep.rules.yml").read_text(encoding="utf-8")
     yield from (f"static alert {name}" for name in re.findall(r"alert: (\w+)", rules))
-    # test_metrics_docs.py holds this page to the code. It also lists metrics that a small job does not export.
+    # A unit test checks this page against the code. It also lists metrics that a small job does not export.
     page = (root / "docs/metrics.md").read_text(encoding="utf-8")
     yield from (f"static metric {name}" for name in re.findall(r"(?m)^\| `(keepstep_\w+)", page))
     yield from _results()

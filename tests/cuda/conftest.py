@@ -47,7 +47,7 @@ def baselines(of_session: Path, request: pytest.FixtureRequest) -> Iterator[Path
 
 @pytest.fixture
 def lane(baselines: Path, tmp_path: Path) -> Lane:
-    """Runs jobs on real GPUs or on the stub."""
+    """Return a job runner that uses real GPUs or the stub."""
     return Lane(tmp_path, baselines)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.integration import jobs
 from tests.integration.jobs import Job
-from tests.integration.migrating import HELD, Moving, moving
+from tests.integration.paused_job import HELD, PausedJob, paused_job
 from tests.prefork.commands import WITH_TORCH
 
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")
@@ -43,7 +43,7 @@ class Lane:
         return folder
 
     def baseline(self, program: Program, ranks: int) -> Job:
-        """The run without faults, shared by all tests of the session."""
+        """Return the run without faults, which all tests of the session share."""
         return jobs.reference(self._baselines, command_line(program), ranks)
 
     def run(self, program: Program, *, ranks: int = 2, extra: Sequence[str] = (), **options: Any) -> Job:
@@ -64,11 +64,11 @@ class Lane:
     def assert_migrates(self, program: Program, *, rank: int, ranks: int = 2) -> Job:
         """Migrate `rank` to a spare after step 8, and assert an exact result. The script must accept --permit."""
         baseline, arguments = self.baseline(program, ranks), command_line(program)
-        with moving(self._new_folder(), arguments, ranks=ranks) as running:
+        with paused_job(self._new_folder(), arguments, ranks=ranks) as running:
             running.ready("hot" if "--symmetric" in arguments else "warm")
             running.ask("moves", rank=rank, reason="test", by="test")
             _step_until_switching(running)
-            running.free()
+            running.resume()
             job = running.finish()
         _assert_exact(baseline, job)
         [incident] = job.ledger("incident_closed")
@@ -98,7 +98,7 @@ class Lane:
         assert codes == [0] * ranks, f"exit codes {codes}\n{(folder / 'output').read_text()}"
 
 
-def _step_until_switching(job: Moving) -> None:
+def _step_until_switching(job: PausedJob) -> None:
     """Permit steps ever more slowly, so that a short job cannot finish before the target is ready."""
     step, due_s = HELD, 0.0
 

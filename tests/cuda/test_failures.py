@@ -32,7 +32,7 @@ def replaced_ranks(job: Job) -> list[int]:
 
 
 def once(name: str) -> bool:
-    """True for the first caller in a fault-injected job."""
+    """Return True for the first caller in a fault-injected job."""
     marker = Path(os.environ["KEEPSTEP_RUN_DIR"], name)
     if "TEST_FAULTY" not in os.environ or marker.exists():
         return False
@@ -66,7 +66,7 @@ def train(run: keepstep.Run, hook: Callable[[str, int], None]) -> None:
             optimizer.zero_grad()
 
 
-def test_cuda_error_replaces_the_worker_and_nccl_error_nobody(stub: Lane) -> None:
+def test_cuda_error_replaces_the_worker_but_nccl_error_does_not(stub: Lane) -> None:
     """With `abort_waits`, aborting one communicator after another would deadlock."""
     faults = ["--inject", "cuda_error_in_collective:1:5", "--inject", "nccl_error:2:12"]
     switches = ["--stub", '{"collective_ms": 10, "abort_waits": true}']

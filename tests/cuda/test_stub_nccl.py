@@ -17,7 +17,7 @@ import torch.distributed as dist
 from tests.cuda.lane import TIMEOUT_S, Lane, command_line
 from tests.cuda.stub import control
 
-BLOCKED_S = 0.3  # how long an operation is watched that must not complete
+BLOCKED_S = 0.3  # how long to watch an operation that must not complete
 SUCCESS, INVALID_ARGUMENT, IN_PROGRESS = 0, 4, 7  # ncclResult_t
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",

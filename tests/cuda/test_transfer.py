@@ -143,7 +143,7 @@ def test_nccl_copy_ends_on_timeout_cancellation_error_and_peer_death(stub: Lane)
     stub.spawn(copy_with_faults, ranks=2)
 
 
-def lend_and_fingerprint() -> None:
+def serve_and_fingerprint() -> None:
     model = torch.nn.Linear(1000, 1001, device="cuda")
     model.register_buffer("strided", torch.rand(8, 6, device="cuda").bfloat16()[:, ::2])
     protected, sent = Protected(), []
@@ -182,5 +182,5 @@ def lend_and_fingerprint() -> None:
     assert sums_of(session) != proof and digests(tensors) != fingerprints
 
 
-def test_lending_and_fingerprints_copy_no_state_to_the_host(stub: Lane) -> None:
-    stub.spawn(lend_and_fingerprint)
+def test_serving_and_fingerprinting_copy_no_state_to_the_host(stub: Lane) -> None:
+    stub.spawn(serve_and_fingerprint)

@@ -1,1 +1,1 @@
-"""Whole jobs: real processes, real gloo, real signals."""
+"""End-to-end tests with real processes, gloo and signals."""

@@ -1,4 +1,4 @@
-"""What the whole-job tests share: where the undisturbed runs lie, and jobs that never outlive their test."""
+"""Shared fixtures: the baseline directory, and a launcher that kills its jobs after each test."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.integration.launched import Launched
+from tests.integration.launched import FakeWorkerJob
 
 
 @pytest.fixture(autouse=True, scope="session")
 def _nursery(nursery: None) -> None:
-    """torch is imported once for all jobs."""
+    """Import torch once for all jobs."""
 
 
 @pytest.fixture(scope="session")
 def references(of_session: Path) -> Path:
-    """Where the undisturbed runs lie, for every test process of this session."""
+    """Return the directory of the baseline runs, which all test processes of the session share."""
     folder = of_session / "references"
     folder.mkdir(exist_ok=True)
     return folder
 
 
 @pytest.fixture
-def launch(tmp_path: Path) -> Iterator[Callable[..., Launched]]:
-    jobs: list[Launched] = []
+def launch(tmp_path: Path) -> Iterator[Callable[..., FakeWorkerJob]]:
+    jobs: list[FakeWorkerJob] = []
 
-    def start(*command: str, **options: Any) -> Launched:
-        jobs.append(Launched(tmp_path, *command, **options))
+    def start(*command: str, **options: Any) -> FakeWorkerJob:
+        jobs.append(FakeWorkerJob(tmp_path, *command, **options))
         return jobs[-1]
 
     yield start

@@ -1,7 +1,7 @@
-"""A worker without torch: speaks the wire, plays its rank by counting steps, and misbehaves on request.
+"""A worker without torch that speaks the wire protocol, counts steps and misbehaves on request.
 
-usage: fake_worker.py --steps N [--step-s S] [--raise-at K] [--exit-at K:CODE] [--stubborn] [--child]
-                      [--chatty] [--silent] [--refuse TEXT]
+Usage: fake_worker.py --steps N [--step-s S] [--raise-at K] [--exit-at K:CODE] [--ignore-signals] [--child]
+  [--verbose] [--skip-init] [--reject TEXT]
 """
 
 from __future__ import annotations
@@ -34,25 +34,27 @@ from keepstep.wire.shared_memory import Page
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 
 
-class Player:
-    """The connection to the agent, and the rank that is played."""
+class FakeWorker:
+    """A connection to the agent and the state of the simulated rank."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
-        self.page = Page.open(os.environ["KEEPSTEP_PAGE"])
+        self.segment = Page.open(os.environ["KEEPSTEP_PAGE"])
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.connect(os.environ["KEEPSTEP_SOCKET"])
         token = os.environ["KEEPSTEP_TOKEN"]
-        self.say(Hello(version=PROTOCOL_VERSION, token=token, worker=WORKER, pid=os.getpid(), role="control"))
-        assert isinstance(self.hear(), Welcome)
+        self.send(
+            Hello(version=PROTOCOL_VERSION, token=token, worker=WORKER, pid=os.getpid(), role="control")
+        )
+        assert isinstance(self.receive(), Welcome)
         self.rank: int | None = None
         self.step = 0
 
-    def say(self, message: object) -> None:
+    def send(self, message: object) -> None:
         framing.send_frame(self.sock, codec.encode(message))
 
-    def hear(self, timeout_s: float | None = None) -> Any:
-        """The next message, or None when there is none in time. The agent's end is this process's too."""
+    def receive(self, timeout_s: float | None = None) -> Any:
+        """Return the next message, or None on timeout. Exit if the agent closes the connection."""
         if timeout_s is not None and not select.select([self.sock], [], [], timeout_s)[0]:
             return None
         data = framing.recv_frame(self.sock)
@@ -60,10 +62,10 @@ class Player:
             raise SystemExit(9)
         return codec.decode(data)
 
-    def take(self, message: Any) -> None:
+    def handle(self, message: Any) -> None:
         match message:
             case StandBy() if self.rank is None:
-                self.say(WorkerIdle(worker=WORKER, readiness="hot"))
+                self.send(WorkerIdle(worker=WORKER, readiness="hot"))
             case Announce():
                 self.join(message.generation)
             case Release():
@@ -72,60 +74,60 @@ class Player:
                 raise SystemExit(3)
 
     def join(self, generation: Any) -> None:
-        newcomer, self.rank = self.rank is None, generation.rank_of(WORKER)
+        is_new, self.rank = self.rank is None, generation.rank_of(WORKER)
         if self.rank is None:
-            if not newcomer:
+            if not is_new:
                 raise SystemExit(3)
             return
         number = generation.number
         common = {"worker": WORKER, "generation": number}
-        course = "receive" if newcomer and not generation.fresh else "keep"
+        course = "receive" if is_new and not generation.fresh else "keep"
         if course == "receive":
             self.step = max(self.published_by_others(), 0)
-        self.say(
+        self.send(
             RecoveryPlanned(
-                **common, target=self.step, course=course, reason="told so", connect_s=0.001, vote_s=0.002
+                **common, target=self.step, course=course, reason="simulated", connect_s=0.001, vote_s=0.002
             )
         )
         if course == "receive":
-            self.say(StateReceived(**common, transfer_s=0.003, bytes=1_000_000, sources=(0,)))
-        self.say(Resumed(**common, step=self.step + 1))
-        self.page.generation = number
+            self.send(StateReceived(**common, transfer_s=0.003, bytes=1_000_000, sources=(0,)))
+        self.send(Resumed(**common, step=self.step + 1))
+        self.segment.generation = number
 
     def published_by_others(self) -> int:
-        """What a twin would send: the newest step of any page beside this worker's own."""
+        """Return the step that a replica would send: the newest one published in any segment on this node."""
         folder = os.path.dirname(os.environ["KEEPSTEP_PAGE"])
         steps = []
         for name in os.listdir(folder):
             try:
                 steps.append(Page.open(os.path.join(folder, name)).published)
             except (OSError, WireError):
-                pass  # not a page, or removed meanwhile
+                pass  # not a segment, or already removed
         return max(steps, default=0)
 
-    def play(self) -> None:
-        if self.options.refuse:
-            self.say(UsageRejected(worker=WORKER, message=self.options.refuse))
-        self.say(WorkerIdle(worker=WORKER, readiness="warm"))
+    def run(self) -> None:
+        if self.options.reject:
+            self.send(UsageRejected(worker=WORKER, message=self.options.reject))
+        self.send(WorkerIdle(worker=WORKER, readiness="warm"))
         while self.rank is None:
-            self.take(self.hear())
-        print(f"playing rank {self.rank}", flush=True)
+            self.handle(self.receive())
+        print(f"running rank {self.rank}", flush=True)
         while self.step < self.options.steps:
-            self.take(self.hear(self.options.step_s))
+            self.handle(self.receive(self.options.step_s))
             self.step += 1
-            self.page.step = self.step
-            self.page.published = self.step
+            self.segment.step = self.step
+            self.segment.published = self.step
             self.misbehave()
-        self.say(WorkerFinished(worker=WORKER, step=self.step))
-        while self.hear(0.5) is not None:
+        self.send(WorkerFinished(worker=WORKER, step=self.step))
+        while self.receive(0.5) is not None:
             pass
 
     def misbehave(self) -> None:
-        if self.options.chatty:
+        if self.options.verbose:
             sys.stdout.write("".join(f"line {n} of step {self.step}\n" for n in range(2000)))
         if self.rank == 1 and self.step == self.options.raise_at:
             trace = "Traceback (most recent call last):\n  the user's line\nValueError: of the user"
-            self.say(ScriptFailed(worker=WORKER, summary="ValueError: of the user", traceback=trace))
+            self.send(ScriptFailed(worker=WORKER, summary="ValueError: of the user", traceback=trace))
             raise SystemExit(17)
         at, _, code = (self.options.exit_at or "-1:0").partition(":")
         if self.rank == 1 and self.step == int(at):
@@ -138,20 +140,20 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, default=0.02)
     parser.add_argument("--raise-at", type=int, default=-1)
     parser.add_argument("--exit-at")
-    parser.add_argument("--stubborn", action="store_true")
+    parser.add_argument("--ignore-signals", action="store_true")
     parser.add_argument("--child", action="store_true")
-    parser.add_argument("--chatty", action="store_true")
-    parser.add_argument("--silent", action="store_true")
-    parser.add_argument("--refuse")
+    parser.add_argument("--verbose", action="store_true")
+    parser.add_argument("--skip-init", action="store_true")
+    parser.add_argument("--reject")
     options = parser.parse_args()
-    if options.silent:
+    if options.skip_init:
         raise SystemExit(0)
-    if options.stubborn:
+    if options.ignore_signals:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     if options.child:
         subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
-    Player(options).play()
+    FakeWorker(options).run()
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""One job, harmed many times: a burst of steps for each harm, and after it a pause until spares are ready again.
+"""Run many fault scenarios in one job: a burst of steps for each, then a pause until spares are ready again.
 
-Starting a worker costs seconds, a step milliseconds: so the faults of a matrix share a job. Each is judged by itself:
-its ranks' losses up to the end of its burst, its own incident, nobody else taken for dead. What a harm did wrong does
-not hide what those before it did right.
+Scenarios share a job because starting a worker takes seconds and a step takes milliseconds. Each is checked
+separately (the losses up to the end of its burst, and its own incidents), so a failing scenario does not hide
+the results of earlier ones.
 """
 
 from __future__ import annotations
@@ -22,145 +22,164 @@ from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.faults import Strike, strikes
 from tests.integration.jobs import SCRIPT, environment, reference
 
-FIRST_HARM = 4  # step 2 is published, and the spares have rehearsed
-STEPS_AFTER = 3  # of a burst, behind the harm: what strikes a moment later still finds the ranks at work
-LIMIT_S = 120.0  # for any one thing that is waited for
-ASK_EVERY_S = 0.2
-# Where a victim's page must say that it was when it died; a fault at another moment than ordered proves nothing.
+FIRST_FAULT_STEP = 4  # step 2 is published and the spares have warmed up
+STEPS_AFTER = 3  # steps left in a burst after its fault, so that a delayed fault still hits running ranks
+LIMIT_S = 120.0  # for each wait
+POLL_INTERVAL_S = 0.2
+# The phases that a victim's segment may show for each injection point. A fault that hit elsewhere proves
+# nothing.
 PHASES = {
     "setup": ("SETUP",),
     "forward": ("STEP",),
     "backward": ("STEP",),
-    "gate": ("STEP", "BETWEEN"),  # those after the last step have no block
+    "gate": ("STEP", "BETWEEN"),  # barriers after the last step have no block
     "after_gate": ("GATE",),
     "update": ("UPDATE",),
     "block_end": ("BLOCK_END",),
     "between": ("BETWEEN",),
     "aside": ("ASIDE",),
     "vote": ("WAITING",),
-    "transfer_source": ("BETWEEN", "STEP", "GATE", "WAITING"),  # it waits for the copy ahead of an aside
+    "transfer_source": ("BETWEEN", "STEP", "GATE", "WAITING"),  # it waits for the copy before an aside
     "transfer_target": ("WAITING",),
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Harm:
-    """Faults of one burst; their `step=+K` counts from the burst's first step that `at` allows.
+class Scenario:
+    """The faults of one burst of steps.
 
-    `spares`: how many must be ready before. Faults before FIRST_HARM need none: they strike while the job starts.
-    `outside`: what is done from outside before the burst.
+    Attributes:
+        faults: Fault specifications. `step=+K` is relative to the first step of the burst that `at` accepts.
+        before_burst: An external action to run before the burst.
+        spares: How many spares must be ready first. Faults before FIRST_FAULT_STEP hit during startup and
+            need none.
     """
 
     name: str
     faults: tuple[str, ...] = ()
-    outside: Callable[[LaunchedJob], None] = lambda job: None
+    before_burst: Callable[[LaunchedJob], None] = lambda job: None
     spares: int = 1
     at: Callable[[int], bool] = lambda step: True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Placed:
-    """A harm with its steps: the faults as they are ordered, and the first step behind the burst."""
+class ScheduledScenario:
+    """A scenario with absolute steps in its faults. `end` is the first step after its burst."""
 
-    harm: Harm
+    scenario: Scenario
     faults: tuple[str, ...]
     end: int
 
 
-def place(harms: Sequence[Harm], until: int) -> list[Placed]:
-    """Burst after burst. The faults of the last one may name `step=end` (the last gate) and `step=last`."""
-    placed, step = [], FIRST_HARM
-    for harm in harms:
-        while not harm.at(step):
+def schedule(scenarios: Sequence[Scenario], until: int) -> list[ScheduledScenario]:
+    """Assign consecutive bursts. The last scenario may use `step=end` (the final commit barrier) and
+    `step=last`.
+    """
+    scheduled, step = [], FIRST_FAULT_STEP
+    for scenario in scenarios:
+        while not scenario.at(step):
             step += 1
-        words = [text.replace("=end", f"={until}").replace("=last", f"={until - 1}") for text in harm.faults]
+        words = [
+            text.replace("=end", f"={until}").replace("=last", f"={until - 1}") for text in scenario.faults
+        ]
         faults = tuple(re.sub(r"=\+(\d+)", lambda m, at=step: f"={at + int(m[1])}", text) for text in words)
         newest = max((parse_fault(text).step for text in faults), default=step)
-        if newest < FIRST_HARM - 1:
-            placed.append(Placed(harm=harm, faults=faults, end=FIRST_HARM - 1))
+        if newest < FIRST_FAULT_STEP - 1:
+            scheduled.append(ScheduledScenario(scenario=scenario, faults=faults, end=FIRST_FAULT_STEP - 1))
             continue
         step = min(newest + 1 + STEPS_AFTER, until)
-        placed.append(Placed(harm=harm, faults=faults, end=step))
+        scheduled.append(ScheduledScenario(scenario=scenario, faults=faults, end=step))
         step += 1
-    assert all(one.end < until for one in placed[:-1]), f"{until} steps are too few for {len(harms)} harms"
-    return placed
+    assert all(one.end < until for one in scheduled[:-1]), (
+        f"{until} steps are too few for {len(scenarios)} scenarios"
+    )
+    return scheduled
 
 
 @dataclass(slots=True)
-class RecoveryPlan:
-    """What was seen of one harm. `difference`: between the losses of the two runs up to the burst's end.
+class ScenarioResult:
+    """The result of one scenario.
 
-    `incidents`: those of its faults; where it has none, all that were opened from the harm to the burst's end.
+    Attributes:
+        difference: The first difference from the baseline's losses, up to the end of the burst.
+        incidents: The incidents of its faults or, if it has no faults, all that opened during the scenario.
     """
 
     struck: list[Strike]
     difference: str
-    missed: list[str] = field(default_factory=list)  # faults that struck at another moment than ordered
+    missed: list[str] = field(default_factory=list)  # faults that hit at the wrong point
     incidents: list[dict[str, Any]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Story:
-    """A harmed job that has ended, and how it went with each harm. `failure`: why it stopped short of its end."""
+class JobResult:
+    """The result of a fault-injected job and of each scenario. `failure` explains why the job stopped early."""
 
     run_dir: Path
-    verdicts: dict[str, RecoveryPlan] = field(default_factory=dict)
+    by_scenario: dict[str, ScenarioResult] = field(default_factory=dict)
     failure: str = ""
-    output: str = ""  # the end of what was said
-    console: str = ""  # all of it
+    output: str = ""  # the tail of the console output
+    console: str = ""  # the full console output
     difference: str = ""
     incidents: list[dict[str, Any]] = field(default_factory=list)
-    innocent: list[int] = field(default_factory=list)
+    false_positives: list[int] = field(default_factory=list)
 
-    def assert_cost_nothing(
+    def assert_recovered(
         self, name: str, *, recomputed_max: int | None = 1, lost: int = 0
     ) -> list[dict[str, Any]]:
-        """The harm struck, the losses are the undisturbed ones, `lost` committed steps were lost. Returns its incidents."""
-        assert name in self.verdicts, f"the job did not come to it: {self.failure}\n{self.output}"
-        verdict = self.verdicts[name]
+        """Assert that the faults hit, losses match the baseline and `lost` committed steps were lost. Return
+        the incidents.
+        """
+        assert name in self.by_scenario, f"the job did not reach this scenario: {self.failure}\n{self.output}"
+        outcome = self.by_scenario[name]
         struck = (
             strike.worker is not None if strike.fault.kind == "miss" else strike.struck
-            for strike in verdict.struck
+            for strike in outcome.struck
         )
-        assert all(struck), f"{verdict.struck}\n{self.output}"
-        assert not verdict.missed, verdict.missed
-        assert not verdict.difference, f"{verdict.difference}\n{self.output}"
-        for incident in verdict.incidents:
+        assert all(struck), f"{outcome.struck}\n{self.output}"
+        assert not outcome.missed, outcome.missed
+        assert not outcome.difference, f"{outcome.difference}\n{self.output}"
+        for incident in outcome.incidents:
             assert incident["state"] == "closed", incident
             assert incident["steps_lost"] == lost, incident
             assert recomputed_max is None or incident["steps_recomputed"] <= recomputed_max, incident
-        return verdict.incidents
+        return outcome.incidents
 
-    def assert_ended_identical(self) -> None:
-        """Exit code 0, every loss and the final state bit for bit, and nobody taken for dead who was not harmed."""
+    def assert_matches_baseline(self) -> None:
+        """Assert exit code 0, bit-identical losses and final state, and that no healthy worker was declared
+        dead.
+        """
         assert not self.failure, f"{self.failure}\n{self.output}"
         assert not self.difference, f"{self.difference}\n{self.output}"
-        assert not self.innocent, f"nobody harmed these workers: {self.innocent}\n{self.output}"
+        assert not self.false_positives, (
+            f"healthy workers were declared dead: {self.false_positives}\n{self.output}"
+        )
 
 
-def harmed_job(
+def run_scenarios(
     folder: Path,
     references: Path,
     arguments: tuple[str, ...],
-    harms: Sequence[Harm],
+    scenarios: Sequence[Scenario],
     *,
     ranks: int,
     spares: int,
     symmetric: bool = True,
     loaders: int = 0,
     tools: Path | None = None,
-) -> Story:
-    """Run a job to its end through all harms. Never raises: what failed is in the story.
+) -> JobResult:
+    """Run a job through all scenarios. Failures are recorded in the result instead of being raised.
 
-    `loaders`: worker processes of each rank's DataLoader; the undisturbed run has what `arguments` say.
-    `tools`: a folder of programs that the agent finds before the machine's own.
+    Args:
+        loaders: DataLoader workers per rank. The baseline uses the number in `arguments`.
+        tools: A directory to put first on the agent's PATH.
     """
-    undisturbed = reference(references, arguments, ranks).reports
+    baseline = reference(references, arguments, ranks).reports
     until = int(arguments[arguments.index("--until") + 1])
-    placed = place(harms, until)
-    faults = [fault for one in placed for fault in one.faults]
-    permit, story = folder / "permit", Story(folder / "run")
-    _permit(permit, FIRST_HARM - 1)
+    scheduled = schedule(scenarios, until)
+    faults = [fault for one in scheduled for fault in one.faults]
+    permit, result = folder / "permit", JobResult(folder / "run")
+    _permit(permit, FIRST_FAULT_STEP - 1)
     more = ["--permit", str(permit)]
     more += ["--symmetric"] if symmetric else []
     more += ["--workers", str(loaders)] if loaders else []
@@ -171,36 +190,36 @@ def harmed_job(
         [*arguments, *more],
         ranks=ranks,
         spares=spares,
-        run_dir=story.run_dir,
+        run_dir=result.run_dir,
         environment=environment(KEEPSTEP_FAULTS=quoted, KEEPSTEP_MAX_RESTARTS="1000", PATH=path),
     ) as job:
         try:
-            _conduct(job, story, placed, undisturbed, permit, until, "hot" if symmetric else "warm")
+            _drive(job, result, scheduled, baseline, permit, until, "hot" if symmetric else "warm")
         except JobFailed as error:
-            story.failure = str(error)
-        story.console = job.console_path.read_text(errors="replace")
-        story.output = f"{job.last_output(80)}\nrun directory: {story.run_dir}"
-    _judge(job, story, placed, faults, undisturbed)
-    return story
+            result.failure = str(error)
+        result.console = job.console_path.read_text(errors="replace")
+        result.output = f"{job.last_output(80)}\nrun directory: {result.run_dir}"
+    _evaluate(job, result, scheduled, faults, baseline)
+    return result
 
 
-def _conduct(
+def _drive(
     job: LaunchedJob,
-    story: Story,
-    placed: Sequence[Placed],
-    undisturbed: Reports,
+    result: JobResult,
+    scheduled: Sequence[ScheduledScenario],
+    baseline: Reports,
     permit: Path,
     until: int,
     ready: str,
 ) -> None:
-    done = FIRST_HARM - 1
-    for one in placed:
+    done = FIRST_FAULT_STEP - 1
+    for one in scheduled:
         _await_steps(job, done)
-        if one.harm.spares:
-            _await_spares(job, ready, one.harm.spares)
+        if one.scenario.spares:
+            _await_spares(job, ready, one.scenario.spares)
         known = len(job.incidents())
-        one.harm.outside(job)
-        last = one is placed[-1]
+        one.scenario.before_burst(job)
+        last = one is scheduled[-1]
         done = until if last else one.end
         _permit(permit, done)
         if not last:
@@ -209,53 +228,61 @@ def _conduct(
             code = job.wait_for_exit(timeout_s=LIMIT_S, each_poll=job.reader.poll)
             if code != 0:
                 raise JobFailed(f"exit code {code}")
-        difference = first_difference(undisturbed, job.reader.reports, done)
-        story.verdicts[one.harm.name] = RecoveryPlan([], difference, incidents=job.incidents()[known:])
+        difference = first_difference(baseline, job.reader.reports, done)
+        result.by_scenario[one.scenario.name] = ScenarioResult(
+            [], difference, incidents=job.incidents()[known:]
+        )
 
 
-def _judge(
-    job: LaunchedJob, story: Story, placed: Sequence[Placed], faults: Sequence[str], undisturbed: Reports
+def _evaluate(
+    job: LaunchedJob,
+    result: JobResult,
+    scheduled: Sequence[ScheduledScenario],
+    faults: Sequence[str],
+    baseline: Reports,
 ) -> None:
-    story.incidents = job.incidents()
-    comparison = compare(undisturbed, job.reader.reports)
-    story.difference = comparison.difference
-    all_struck = strikes([parse_fault(fault) for fault in faults], job.run_dir, story.incidents)
-    harmed = {strike.worker for strike in all_struck}
+    result.incidents = job.incidents()
+    comparison = compare(baseline, job.reader.reports)
+    result.difference = comparison.difference
+    all_faults = strikes([parse_fault(fault) for fault in faults], job.run_dir, result.incidents)
+    targets = {strike.worker for strike in all_faults}
     begin = 0
-    for one in placed:
-        struck = all_struck[begin : begin + len(one.faults)]
+    for one in scheduled:
+        struck = all_faults[begin : begin + len(one.faults)]
         begin += len(one.faults)
-        if one.harm.name in story.verdicts:
-            verdict = story.verdicts[one.harm.name]
-            verdict.struck = struck
-            verdict.missed = [
+        if one.scenario.name in result.by_scenario:
+            outcome = result.by_scenario[one.scenario.name]
+            outcome.struck = struck
+            outcome.missed = [
                 text
                 for strike in struck
-                if strike.fault.kind != "miss" and (text := elsewhere(strike, job.run_dir))
+                if strike.fault.kind != "miss" and (text := wrong_location(strike, job.run_dir))
             ]
             if one.faults:
                 numbers = {strike.incident for strike in struck}
-                verdict.incidents = [i for i in story.incidents if i["number"] in numbers]
-    victims = [victim["worker"] for incident in story.incidents for victim in incident.get("victims", ())]
-    story.innocent = [worker for worker in victims if worker not in harmed]
+                outcome.incidents = [i for i in result.incidents if i["number"] in numbers]
+    victims = [victim["worker"] for incident in result.incidents for victim in incident.get("victims", ())]
+    result.false_positives = [worker for worker in victims if worker not in targets]
 
 
-def elsewhere(strike: Strike, run_dir: Path) -> str:
-    """ "" when the victim died where the fault was ordered, by what its page said to its agent."""
+def wrong_location(strike: Strike, run_dir: Path) -> str:
+    """Return an error message if the victim's segment shows that it died at the wrong point, otherwise an
+    empty string.
+    """
     left = (run_dir / "evidence").glob(f"worker-{strike.worker}-*/summary.json")
     seen = {(page["step"], page["phase"]) for page in (json.loads(path.read_text()) for path in left)}
     steps = {0, strike.fault.step} if strike.fault.at == "transfer_target" else {strike.fault.step}
-    if strike.fault.at == "random":  # a clock ends it: on a busy machine a step or two late
+    if strike.fault.at == "random":  # timer-driven, so it can be a step or two late on a busy machine
         return "" if seen else f"{strike.fault}: nothing is known about worker {strike.worker}"
     if seen and all(step in steps and phase in PHASES[strike.fault.at] for step, phase in seen):
         return ""
     return f"{strike.fault}: worker {strike.worker} was at {seen or 'an unknown place'}"
 
 
-def first_difference(undisturbed: Reports, run: Reports, end: int) -> str:
-    """Of the steps before `end`, on any rank; "" when there is none. Bit for bit."""
-    for rank in undisturbed.ranks():
-        ours, theirs = undisturbed.counted(rank), run.counted(rank)
+def first_difference(baseline: Reports, run: Reports, end: int) -> str:
+    """Describe the first bitwise difference on any rank before step `end`, or return an empty string."""
+    for rank in baseline.ranks():
+        ours, theirs = baseline.counted(rank), run.counted(rank)
         for step in range(end):
             if step not in theirs:
                 return f"step {step}, rank {rank}: no report"
@@ -274,7 +301,7 @@ def _permit(permit: Path, steps: int) -> None:
 
 
 def _await_steps(job: LaunchedJob, steps: int) -> None:
-    """Until every rank has reported so many steps."""
+    """Wait until every rank has reported `steps` steps."""
 
     def done() -> bool:
         job.reader.poll()
@@ -285,13 +312,13 @@ def _await_steps(job: LaunchedJob, steps: int) -> None:
 
 
 def _await_spares(job: LaunchedJob, ready: str, count: int) -> None:
-    asked_s = 0.0
+    polled_s = 0.0
 
-    def there() -> bool:
-        nonlocal asked_s
-        if time.monotonic() - asked_s < ASK_EVERY_S:
+    def enough_spares() -> bool:
+        nonlocal polled_s
+        if time.monotonic() - polled_s < POLL_INTERVAL_S:
             return False
-        asked_s = time.monotonic()
+        polled_s = time.monotonic()
         return list(job.spares().values()).count(ready) >= count
 
-    job.wait_until(there, timeout_s=LIMIT_S, what=f"{count} spares that are {ready}")
+    job.wait_until(enough_spares, timeout_s=LIMIT_S, what=f"{count} spares that are {ready}")

@@ -1,4 +1,4 @@
-"""Runs whole jobs for the tests: `keepstep run` as a user starts it, with faults, and its undisturbed twin."""
+"""Helpers that run `keepstep run` as a user would, inject faults and compare the result with a baseline."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SCRIPT = Path(__file__).parent / "scripts" / "train.py"
 JOB_TIMEOUT_S = 120.0
 STEP_S = 0.25
 
-# What most jobs train: those with as many ranks share one undisturbed run.
+# Common configurations. Tests with the same configuration and rank count share one baseline.
 STEPS = 96
 UNTIL = "--until"
 DDP = ("--parallel", "ddp", "--aside", "--norm", "--epochs", "99", UNTIL, str(STEPS))
@@ -30,13 +30,13 @@ HSDP = ("--parallel", "hsdp", "--depth", "2", "--aside", "--epochs", "99", UNTIL
 TP = ("--parallel", "tp", "--no-loader", UNTIL, str(STEPS))
 SHARED = (DDP, HSDP, TP)
 HOT = ("--symmetric",)
-# Flags of the script that change no loss and no byte of the state, and how many words each takes.
-NOT_COMPUTED = {"--symmetric": 1, "--step-s": 2, "--save-s": 2}
+# Script flags that affect neither the losses nor the state, and the number of words each takes.
+NON_NUMERICAL_FLAGS = {"--symmetric": 1, "--step-s": 2, "--save-s": 2}
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job that has ended."""
+    """A finished job."""
 
     status: int
     output: str
@@ -47,12 +47,12 @@ class Job:
         return read_reports(self.run_dir)
 
     def ledger(self, kind: str | None = None) -> list[dict[str, Any]]:
-        """Bodies of the ledger's entries of one kind (or all), oldest first."""
+        """Return the bodies of the ledger entries of one kind (default: all), oldest first."""
         with LedgerReader(self.run_dir / "ledger.sqlite") as ledger:
             return [entry.value() for entry in ledger.entries() if kind is None or entry.kind == kind]
 
     def worker_log(self) -> str:
-        """Everything that the workers wrote to stderr."""
+        """Return the stderr of all workers."""
         return "\n".join(
             f"--- {path.name}\n{path.read_text(errors='replace')}"
             for path in sorted((self.run_dir / "logs").glob("*.stderr"))
@@ -60,8 +60,10 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class Undisturbed(Job):
-    """A run of STEPS steps without faults, looked at as if it had ended after `steps`: it noted its state after each."""
+class TruncatedBaseline(Job):
+    """A baseline of STEPS steps, viewed as if it had ended after `steps`. It recorded its state after every
+    step.
+    """
 
     steps: int
 
@@ -76,7 +78,7 @@ class Undisturbed(Job):
         return whole
 
     def _states(self, rank: int) -> dict[int, Final]:
-        """By the number of steps that they come after."""
+        """Return a rank's state fingerprints by the number of completed steps."""
         text = (self.run_dir / "reports" / f"rank-{rank}.jsonl").read_text()
         noted = [line for line in map(json.loads, text.splitlines()) if line.get("fingerprint")]
         return {
@@ -88,14 +90,14 @@ class Undisturbed(Job):
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """The tests' own environment with what a job needs on top."""
+    """Return the test environment plus the variables that a job needs."""
     return {**os.environ, "OMP_NUM_THREADS": "1", "KEEPSTEP_FINGERPRINT": "1", **extra}
 
 
 def command(
     run_dir: Path, arguments: Sequence[str], *, ranks: int, spares: int, options: Sequence[str] = ()
 ) -> list[str]:
-    """The command line of a job."""
+    """Return the command line of a job."""
     return [
         *(sys.executable, "-m", "keepstep", "run", "--nproc-per-node", str(ranks), "--spares", str(spares)),
         *("--log-dir", str(run_dir), *options),
@@ -114,7 +116,7 @@ def run_job(
     env: dict[str, str] | None = None,
     timeout_s: float = JOB_TIMEOUT_S,
 ) -> Job:
-    """Run a job to its end. `faults`: in the vocabulary of `keepstep.core.faults`."""
+    """Run a job to completion. `faults` uses the syntax of `keepstep.core.faults`."""
     ended = subprocess.run(
         command(run_dir, arguments, ranks=ranks, spares=spares, options=options),
         env=environment(KEEPSTEP_FAULTS=json.dumps(list(faults)), **(env or {})),
@@ -129,7 +131,7 @@ def run_job(
 
 
 def keepstep(*words: str, code: int = 0) -> str:
-    """What a command of `keepstep` says on a wide terminal; it must end with `code`."""
+    """Run a `keepstep` command on a wide terminal, assert that it exits with `code`, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", *words],
         env={**os.environ, "COLUMNS": "200"},
@@ -142,59 +144,63 @@ def keepstep(*words: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def from_elsewhere(run_dir: Path, token: str = "token") -> tuple[str, ...]:
-    """The options with which any machine asks this running job's controller; `token.read` may only look."""
+def remote_options(run_dir: Path, token: str = "token") -> tuple[str, ...]:
+    """Return the options for reaching a running job's controller from any machine. `token.read` is read-only."""
     address = RunDirectory(run_dir).address()
     assert address is not None
     return ("--join", address.url, "--token-file", str(run_dir / token))
 
 
-def ask_while_training(
-    run_dir: Path, permit: Path, held: int, *words: str, elsewhere: bool = False
+def run_cli_while_training(
+    run_dir: Path, permit: Path, held: int, *words: str, remote: bool = False
 ) -> tuple[int, str]:
-    """A command of `keepstep` that follows moves; meanwhile a step each STEP_S, so that a slow machine has time enough.
+    """Run a `keepstep` command that waits for migrations, and return its exit code and output.
 
-    `held`: the steps permitted before; `elsewhere`: as another machine would ask. Returns its exit code and what it said.
+    One step is permitted every STEP_S meanwhile, so that the job does not finish early on a slow machine.
+
+    Args:
+        held: The number of steps permitted so far.
+        remote: Connect as another machine would.
     """
-    named = from_elsewhere(run_dir) if elsewhere else ("--run", str(run_dir))
-    line = [sys.executable, "-m", "keepstep", *words, *named]
-    with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as asked:
+    target = remote_options(run_dir) if remote else ("--run", str(run_dir))
+    line = [sys.executable, "-m", "keepstep", *words, *target]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         for step in itertools.count(held + 1):
             permit.write_text(str(step))
             try:
-                said, _ = asked.communicate(timeout=STEP_S)
+                output, _ = process.communicate(timeout=STEP_S)
                 break
             except subprocess.TimeoutExpired:
                 continue
-    return asked.returncode, said
+    return process.returncode, output
 
 
-def computed(arguments: Sequence[str]) -> tuple[str, ...]:
-    """The arguments that decide what is computed."""
+def numerical_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return only the arguments that affect the numerical results."""
     words, kept = list(arguments), []
     while words:
-        count = NOT_COMPUTED.get(words[0], 0)
+        count = NON_NUMERICAL_FLAGS.get(words[0], 0)
         kept.extend(words[: 0 if count else 1])
         del words[: count or 1]
     return tuple(kept)
 
 
-def ending(arguments: Sequence[str], steps: int) -> tuple[str, ...]:
-    """The same training, ended after `steps` steps."""
+def with_steps(arguments: Sequence[str], steps: int) -> tuple[str, ...]:
+    """Return `arguments` with the step limit set to `steps`."""
     place = arguments.index(UNTIL) + 1
     return (*arguments[:place], str(steps), *arguments[place + 1 :])
 
 
 def reference(folder: Path, arguments: Sequence[str], ranks: int) -> Job:
-    """The undisturbed run, made once for all test processes of a session, by whoever needs it first.
+    """Return the baseline run. The first test process that needs it runs it for the whole session.
 
-    Whoever trains what most jobs train, only shorter, needs none of its own.
+    Shorter runs of a SHARED configuration reuse its full-length baseline.
     """
-    arguments = computed(arguments)
+    arguments = numerical_arguments(arguments)
     steps = int(arguments[arguments.index(UNTIL) + 1]) if UNTIL in arguments else 0
-    if 0 < steps < STEPS and (longer := ending(arguments, STEPS)) in SHARED:
+    if 0 < steps < STEPS and (longer := with_steps(arguments, STEPS)) in SHARED:
         whole = reference(folder, longer, ranks)
-        return Undisturbed(whole.status, whole.output, whole.run_dir, steps)
+        return TruncatedBaseline(whole.status, whole.output, whole.run_dir, steps)
     name = hashlib.sha256(repr((arguments, ranks)).encode()).hexdigest()[:12]
     run_dir, output = folder / name, folder / f"{name}.out"
     noted = {"KEEPSTEP_FINGERPRINT": "steps"} if arguments in SHARED else {}
@@ -207,9 +213,9 @@ def reference(folder: Path, arguments: Sequence[str], ranks: int) -> Job:
     return Job(0, output.read_text(), run_dir)
 
 
-def assert_identical(undisturbed: Job, disturbed: Job) -> Comparison:
-    """Every loss of every rank and step, and the final state: bit for bit."""
-    assert disturbed.status == 0, disturbed.output + disturbed.worker_log()
-    comparison = compare(undisturbed.reports, disturbed.reports)
-    assert comparison.identical, f"{comparison.difference}\n{disturbed.output}\n{disturbed.worker_log()}"
+def assert_identical(baseline: Job, faulted: Job) -> Comparison:
+    """Assert that all losses and the final state are bit-identical to the baseline."""
+    assert faulted.status == 0, faulted.output + faulted.worker_log()
+    comparison = compare(baseline.reports, faulted.reports)
+    assert comparison.identical, f"{comparison.difference}\n{faulted.output}\n{faulted.worker_log()}"
     return comparison

@@ -1,4 +1,4 @@
-"""A `keepstep run` of small scripts that speak the wire without torch, and whether anything of it is left."""
+"""Helpers that run `keepstep run` with fake workers and check that the job leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ TWO_AND_A_SPARE = ("--nproc-per-node", "2", "--spares", "1")
 LONG = (str(FAKE), "--steps", "100000")
 
 
-class Launched:
-    """One `keepstep run` in a session of its own."""
+class FakeWorkerJob:
+    """One `keepstep run` process in its own session."""
 
     def __init__(
         self,
         folder: Path,
         *command: str,
         run_dir: Path | None = None,
-        output: Any = None,
+        stdout: Any = None,
         program: Sequence[str] = ("-m", "keepstep"),
     ) -> None:
         self.run_dir = run_dir or folder / "run"
@@ -52,7 +52,7 @@ class Launched:
                 ],
                 cwd=folder,
                 stdin=subprocess.DEVNULL,
-                stdout=output or console,
+                stdout=stdout or console,
                 stderr=subprocess.STDOUT,
                 env={
                     **os.environ,
@@ -63,11 +63,13 @@ class Launched:
             )
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         return self.console.read_text()
 
     def members(self) -> list[psutil.Process]:
-        """Every living process of this job, workers' children included, found by their environment."""
+        """Return all live processes of this job, including the workers' children, identified by their
+        environment.
+        """
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
@@ -79,18 +81,18 @@ class Launched:
         return found
 
     def worker(self, number: int) -> psutil.Process:
-        """The process that a worker's number belongs to."""
+        """Return the process of worker `number`."""
         for process in self.members():
             with contextlib.suppress(psutil.Error):
                 if process.environ()["KEEPSTEP_WORKER"] == str(number) and "fake_worker.py" in str(
                     process.cmdline()
                 ):
                     return process
-        raise AssertionError(f"no process of worker {number}:\n{self.said}")
+        raise AssertionError(f"no process of worker {number}:\n{self.output}")
 
     def address(self) -> Address:
         found = RunDirectory(self.run_dir).address()
-        assert found is not None, self.said
+        assert found is not None, self.output
         return found
 
     def ask(self, path: str, method: str = "GET", body: str | None = None, token: str | None = None) -> Any:
@@ -105,12 +107,12 @@ class Launched:
     def until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + DEADLINE_S
         while not condition():
-            assert time.monotonic() < deadline, f"not in time:\n{self.said}"
-            assert self.process.poll() is None, f"the job ended:\n{self.said}"
+            assert time.monotonic() < deadline, f"timed out:\n{self.output}"
+            assert self.process.poll() is None, f"the job ended:\n{self.output}"
             time.sleep(0.02)
 
     def training(self) -> bool:
-        """The job is past its setup and its spares are parked."""
+        """Return whether setup has finished and the spares are idle."""
         if RunDirectory(self.run_dir).address() is None:
             return False
         _, status = self.ask("/api/status")
@@ -120,10 +122,10 @@ class Launched:
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the job did not end:\n{self.said}") from None
+            raise AssertionError(f"the job did not end:\n{self.output}") from None
 
     def incidents(self, *arguments: str) -> Any:
-        """What the command says, as JSON."""
+        """Run `keepstep incidents --json` and return the parsed output."""
         command = [
             sys.executable,
             "-m",
@@ -138,8 +140,8 @@ class Launched:
         return json.loads(done.stdout)
 
 
-def assert_nothing_is_left(job: Launched) -> None:
-    """No process, no shared memory, no socket, no address file."""
+def assert_cleaned_up(job: FakeWorkerJob) -> None:
+    """Assert that no process, shared memory, socket, address file or token file remains."""
     deadline = time.monotonic() + 15
     while job.members() and time.monotonic() < deadline:
         time.sleep(0.05)

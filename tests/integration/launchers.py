@@ -1,4 +1,4 @@
-"""`keepstep run` on every node, as torchrun is run: one launcher each, all on this machine."""
+"""Helpers that run one `keepstep run` per node, as with torchrun, all on this machine."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tests.integration.jobs import DDP, HOT, SCRIPT, environment
 
 
 class Launchers:
-    """One `keepstep run` for each node, all of the same line but for the node's rank, rack and address.
+    """One launcher per node. The command lines differ only in node rank, rack and address.
 
-    Two nodes play a rank each, those behind them hold spares only. `racks`: one for each node.
+    The first two nodes run one rank each, and the rest have only spares. `racks` has one entry per node.
     """
 
     def __init__(
@@ -57,13 +57,13 @@ class Launchers:
             *("--rdzv-id", self.job, "--token-file", str(self.token), "--log-dir", str(self.run_dir(node))),
             *(str(SCRIPT), *DDP, *HOT, "--step-s", "0.02", "--permit", str(self.folder / "permit")),
         ]
-        with (self.folder / f"{node}.txt").open("ab") as said:
+        with (self.folder / f"{node}.txt").open("ab") as output:
             self.processes[node] = subprocess.Popen(
                 command,
                 env=environment(),
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
-                stdout=said,
+                stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
@@ -71,7 +71,7 @@ class Launchers:
     def run_dir(self, node: int) -> Path:
         return self.folder / f"run-{node}"
 
-    def said(self, node: int) -> str:
+    def output(self, node: int) -> str:
         return (self.folder / f"{node}.txt").read_text(errors="replace")
 
     def hot_spares(self) -> int:
@@ -93,14 +93,14 @@ class Launchers:
     def until(self, reached: Callable[[], object], what: str) -> None:
         deadline_s = time.monotonic() + 60
         while not reached():
-            assert time.monotonic() < deadline_s, f"waited for {what}:\n{self.story()}"
+            assert time.monotonic() < deadline_s, f"waited for {what}:\n{self.logs()}"
             time.sleep(0.05)
 
-    def story(self) -> str:
-        return "\n".join(f"--- node {node}\n{self.said(node)}" for node in self.processes)
+    def logs(self) -> str:
+        return "\n".join(f"--- node {node}\n{self.output(node)}" for node in self.processes)
 
     def end(self) -> None:
-        for file in self.folder.rglob("controller-*/controller.json"):  # of a node that took node 0's place
+        for file in self.folder.rglob("controller-*/controller.json"):  # controllers started by a failover
             if (address := RunDirectory(file.parent).address()) is not None:
                 with contextlib.suppress(psutil.Error):
                     psutil.Process(address.pid).kill()

@@ -1,4 +1,4 @@
-"""What a running job has of its machine, and that nothing of it is there afterwards. Other jobs run at the same time."""
+"""Track a job's resources and check that they are released, while other jobs run on the same machine."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ MAPPED = re.compile(rf"{SHARED_MEMORY}/\S+")
 GONE_S = 15.0
 
 
-class Belongings:
-    """Processes, sockets and shared memory of one job, gathered with each look."""
+class JobResources:
+    """The processes, sockets and shared memory of one job, accumulated by `collect`."""
 
     def __init__(self) -> None:
-        self.pages = SHARED_MEMORY  # the job's own folder in it, as soon as that is known
-        self.sessions: dict[int, int] = {}  # of each process; what a worker has started is in the worker's
+        self.segments = SHARED_MEMORY  # replaced by the job's own directory once it is known
+        self.sessions: dict[int, int] = {}  # session id by pid; a worker's children share its session
         self.files: set[Path] = set()
 
-    def look(self, job: LaunchedJob) -> None:
+    def collect(self, job: LaunchedJob) -> None:
         address = RunDirectory(job.run_dir).address()
         assert address is not None, job.last_output()
-        self.pages = SHARED_MEMORY / f"keepstep-{address.job}"
+        self.segments = SHARED_MEMORY / f"keepstep-{address.job}"
         for process in self._processes():
             with contextlib.suppress(psutil.Error, OSError):
                 maps = Path(f"/proc/{process.pid}/maps").read_text()
@@ -46,17 +46,19 @@ class Belongings:
         shared = [
             file for file in SHARED_MEMORY.glob("torch_*") if int(file.name.split("_")[1]) in self.sessions
         ]
-        left = [*shared, *(file for file in (self.pages, *self.files) if file.exists())]
+        left = [*shared, *(file for file in (self.segments, *self.files) if file.exists())]
         assert not left, left
         unix = Path("/proc/net/unix").read_text()
         listening = [file for file in self.files if f"{file}/" in unix]
         assert not listening, listening
 
     def _processes(self) -> list[psutil.Process]:
-        """Workers, their data loaders, what they are forked from: by their environment, which a zombie has no more."""
+        """Return the workers, data loader processes and fork servers. They are found by environment, which
+        excludes zombies.
+        """
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
-                if process.environ().get("KEEPSTEP_PAGE", "").startswith(f"{self.pages}/"):
+                if process.environ().get("KEEPSTEP_PAGE", "").startswith(f"{self.segments}/"):
                     found.append(process)
         return found

@@ -1,4 +1,4 @@
-"""Jobs over several nodes for the tests: a cluster on loopback addresses or in network namespaces, and its faults."""
+"""Helpers for multi-node jobs on loopback addresses or in network namespaces."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, Node
 from tests.support.needs import lacking
 from tests.support.network import Network, NoNetworksError
 
-# For networks beyond loopback a token must be given. Nothing here is a secret.
+# Addresses other than loopback require a token. This one is not a secret.
 NETWORK = {"KEEPSTEP_JOB_TOKEN": "a-token-of-the-network-tests-only"}
 
 
@@ -34,9 +34,12 @@ def cluster(
     agent_options: Sequence[str] = (),
     address: str | None = None,
 ) -> Iterator[Cluster]:
-    """A running job: node0, node1, ... for ranks, spare0, ... for spares. In `network`, else on 127.0.0.N.
+    """Yield a running job with ranks on node0, node1, ... and spares on spare0, spare1, ...
 
-    `permitted`: pause at this step until `permit` says otherwise. `address`: of every node and the controller.
+    Args:
+        permitted: Pause at this step until `permit` raises the limit.
+        network: The namespaces to run in. By default, nodes use 127.0.0.N.
+        address: One address for all nodes and the controller.
     """
     if permitted is not None:
         permit(folder, permitted)
@@ -71,36 +74,38 @@ def cluster(
 
 
 def permit(folder: Path, steps: int) -> None:
-    """The job may go on to this step. Replaced at once, so that no reader sees half of it."""
+    """Let the job run up to step `steps`. The file is replaced atomically, so readers never see a partial
+    write.
+    """
     draft = folder / "permit.draft"
     draft.write_text(str(steps))
     draft.rename(folder / "permit")
 
 
-def assert_ended_well(job: Cluster, undisturbed: Job, *, incidents: int | None = 1) -> Comparison:
-    """Exit code 0 everywhere, bit for bit the undisturbed run, and no committed step was lost."""
+def assert_matches_baseline(job: Cluster, baseline: Job, *, incidents: int | None = 1) -> Comparison:
+    """Assert exit code 0, results bit-identical to the baseline, and no lost committed steps."""
     code = job.wait_for_exit()
-    story = f"{job.last_output()}\n{job.worker_logs()}"
-    assert code == 0, story
-    comparison = compare(undisturbed.reports, job.reports())
-    assert comparison.identical, f"{comparison.difference}\n{story}"
+    logs = f"{job.last_output()}\n{job.worker_logs()}"
+    assert code == 0, logs
+    comparison = compare(baseline.reports, job.reports())
+    assert comparison.identical, f"{comparison.difference}\n{logs}"
     closed = job.ledger("incident_closed")
     if incidents is not None:
-        assert len(closed) == incidents, story
+        assert len(closed) == incidents, logs
     for incident in closed:
-        assert incident["steps_lost"] == 0, story
+        assert incident["steps_lost"] == 0, logs
     return comparison
 
 
 @contextlib.contextmanager
 def network() -> Iterator[Network]:
-    """Machines whose network can be cut. Ends the test, with the reason, where there can be none."""
-    with contextlib.ExitStack() as made:
+    """Yield a network that can be partitioned. If namespaces are unavailable, end the test with the reason."""
+    with contextlib.ExitStack() as stack:
         try:
-            found = made.enter_context(wires.network())
+            found = stack.enter_context(wires.network())
         except NoNetworksError as error:
             lacking("iproute2", str(error))
         yield found
 
 
-__all__ = ["Cluster", "Network", "Node", "assert_ended_well", "cluster", "network", "permit"]
+__all__ = ["Cluster", "Network", "Node", "assert_matches_baseline", "cluster", "network", "permit"]

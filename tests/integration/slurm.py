@@ -1,4 +1,4 @@
-"""A Slurm of our own on this machine: munge, a controller and six nodes, each a slurmd; nothing of it is left behind."""
+"""A temporary Slurm cluster on this machine: munge, slurmctld and six slurmd nodes."""
 
 from __future__ import annotations
 
@@ -52,16 +52,16 @@ PartitionName=scav Nodes=n[1-{nodes}] MaxTime=INFINITE State=UP PriorityTier=1
 
 
 def missing() -> str:
-    """Why no Slurm can be started here; "" when one can."""
+    """Return why Slurm cannot be started here, or an empty string if it can."""
     absent = [name for name in COMMANDS if shutil.which(name) is None]
     if absent:
-        return f"no {', '.join(absent)} here (Debian: slurmctld slurmd slurm-client munge)"
-    return "" if os.geteuid() == 0 else "only root may start it"
+        return f"missing {', '.join(absent)} (Debian: slurmctld slurmd slurm-client munge)"
+    return "" if os.geteuid() == 0 else "starting Slurm requires root"
 
 
 @dataclass(frozen=True)
 class Slurm:
-    """A cluster that runs. `environment`: for whoever is to use it."""
+    """A running cluster. Slurm commands need its `environment`."""
 
     folder: Path
 
@@ -81,7 +81,7 @@ class Slurm:
 
 
 def _free_port() -> int:
-    """The first of a row of ports that are free now."""
+    """Return the first port of a range that is currently free."""
     for first in range(17100, 19000, 20):
         with contextlib.ExitStack() as held:
             try:
@@ -96,7 +96,7 @@ def _free_port() -> int:
 
 @contextlib.contextmanager
 def slurm(folder: Path) -> Iterator[Slurm]:
-    """Started, with all nodes idle; and ended with all that ran there."""
+    """Yield a cluster with all nodes idle. Cancel its jobs and stop its daemons on exit."""
     folder.mkdir(parents=True)
     folder.chmod(0o755)
     first = _free_port()

@@ -16,7 +16,7 @@ library = ctypes.CDLL(None)
 
 
 def variable(name: str) -> ctypes.c_int64:
-    """A switch or counter that stub.h declares."""
+    """Return a switch or counter that stub.h declares."""
     return ctypes.c_int64.in_dll(library, f"stub_{name}")
 
 
@@ -59,7 +59,7 @@ def launch_stuck_kernel() -> None:
 
 
 def gpus_with_context() -> list[int]:
-    """The GPUs on which this process has a context, numbered as without CUDA_VISIBLE_DEVICES."""
+    """Return the GPUs on which this process has a context, numbered as without CUDA_VISIBLE_DEVICES."""
     mask = variable("contexts").value
     return [index for index in range(mask.bit_length()) if mask >> index & 1]
 
@@ -89,7 +89,7 @@ class Counters:
 
 
 def totals() -> dict[str, int]:
-    """All counters since the process started."""
+    """Return all counters since the process started."""
     return {field.name: variable(field.name).value for field in dataclasses.fields(Counters)}
 
 

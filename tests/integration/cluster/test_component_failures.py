@@ -1,4 +1,6 @@
-"""Our own parts die: training goes on without agent and controller, and what happened meanwhile is mended later."""
+"""Training continues while an agent or the controller is down. Failures in that time are recovered
+afterwards.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,12 @@ import pytest
 from keepstep.client.job import NoAnswer, status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
-from tests.integration.cluster.test_backfill import told
+from tests.integration.cluster.test_backfill import fill_command
 from tests.integration.jobs import DDP, HOT, reference
-from tests.integration.nodes import Cluster, assert_ended_well, cluster, permit
+from tests.integration.nodes import Cluster, assert_matches_baseline, cluster, permit
 from tests.support.cluster import Process
 
-TRAINED = (*DDP, *HOT, "--step-s", "0.02")
+ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -31,12 +33,12 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def state_of(job: Cluster, node: str) -> object:
-    """How the controller stands with a node's agent."""
+    """Return the controller's view of the connection state of a node's agent."""
     return next(row["state"] for row in job.status()["nodes"] if row["node"] == node)
 
 
 def stages(job: Cluster) -> list[str]:
-    """How far each fill job is; none while no controller answers."""
+    """Return the stage of each backfill job, or an empty list if the controller does not respond."""
     if job.run.address() is None:
         return []
     try:
@@ -45,65 +47,66 @@ def stages(job: Cluster) -> list[str]:
         return []
 
 
-def steps_go_on(job: Cluster) -> None:
-    """Every rank gets further, whoever is away; then the job pauses again, so that no test outruns it."""
+def advance_steps(job: Cluster) -> None:
+    """Let every rank run a few steps, then pause again so that the job cannot finish before the test does."""
     reached = min(job.step_of(rank) for rank in range(job.ranks))
     permit(job.folder, reached + 6)
     job.wait_for_step(reached + 5)
 
 
-def test_an_agent_is_killed_and_its_successor_looks_after_the_same_workers(
-    references: Path, tmp_path: Path
-) -> None:
-    """All of it over IPv6."""
-    undisturbed = reference(references, TRAINED, 3)
-    with cluster(tmp_path, TRAINED, nodes=1, ranks_per_node=3, spares=2, permitted=6, address="::1") as job:
+def test_restarted_agent_adopts_the_running_workers(references: Path, tmp_path: Path) -> None:
+    """The whole job runs over IPv6."""
+    baseline = reference(references, ARGUMENTS, 3)
+    with cluster(tmp_path, ARGUMENTS, nodes=1, ranks_per_node=3, spares=2, permitted=6, address="::1") as job:
         assert job.url.startswith("http://[::1]:")
         job.wait_for_spares(["hot", "hot"])
         node = job.nodes["node0"]
         workers = node.workers()
         assert node.agent is not None and set(workers) == {0, 1, 2}
-        # Else the controller would take the death for one in setup: it hears of steps once a second.
+        # The controller learns of steps once a second. Until then it would treat the death as a setup
+        # failure.
         job.wait_until(
             lambda: any(note["about"] == "setup_over" for note in job.ledger("note")), 30, "the first steps"
         )
 
-        # A rank dies while no agent lives: nobody says so until there is one again.
+        # A rank dies while the agent is down. The next agent reports it.
         kill(node.agent.process)
-        steps_go_on(job)
+        advance_steps(job)
         workers[1].kill()
         node.start()
         permit(tmp_path, 40)
         job.wait_until(lambda: len(job.ledger("incident_closed")) == 1, 60, "the recovery", poll_s=0.1)
 
-        # Nobody dies while no agent lives: nobody notices, and the next death is mended as ever.
+        # An agent restart alone causes no incident, and the next death is recovered as usual.
         assert node.agent is not None
         kill(node.agent.process)
-        steps_go_on(job)
+        advance_steps(job)
         node.start()
         job.wait_until(lambda: state_of(job, "node0") == "connected", 30, "the new agent", poll_s=0.1)
-        steps_go_on(job)
-        living = node.workers()
-        assert [living[number].pid for number in (0, 2)] == [workers[number].pid for number in (0, 2)]
-        assert len(job.ledger("incident")) == 1, "nobody noticed"
+        advance_steps(job)
+        live = node.workers()
+        assert [live[number].pid for number in (0, 2)] == [workers[number].pid for number in (0, 2)]
+        assert len(job.ledger("incident")) == 1, "the agent restart must not cause an incident"
         workers[2].kill()
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed, incidents=2)
+        assert_matches_baseline(job, baseline, incidents=2)
         reasons = [incident["reason"] for incident in job.ledger("incident_closed")]
     assert "rank 1: worker 1 is gone while its agent was away" in reasons[0]
-    assert "rank 2: worker 2 was ended by SIGKILL" in reasons[1], "felt, though it is not its child"
+    assert "rank 2: worker 2 was ended by SIGKILL" in reasons[1], "an adopted worker's exit must be detected"
 
 
-def test_a_controller_is_stopped_then_killed_and_training_goes_on(references: Path, tmp_path: Path) -> None:
-    undisturbed = reference(references, TRAINED, 3)
-    with cluster(tmp_path, TRAINED, nodes=1, ranks_per_node=3, spares=2, permitted=6) as job:
+def test_training_continues_while_the_controller_is_stopped_or_killed(
+    references: Path, tmp_path: Path
+) -> None:
+    baseline = reference(references, ARGUMENTS, 3)
+    with cluster(tmp_path, ARGUMENTS, nodes=1, ranks_per_node=3, spares=2, permitted=6) as job:
         job.wait_for_spares(["hot", "hot"])
-        steps_go_on(job)
+        advance_steps(job)
         job.signal_controller(signal.SIGSTOP)
-        steps_go_on(job)
-        time.sleep(5.0)  # the time of the promise: far longer than any heartbeat may be late
+        advance_steps(job)
+        time.sleep(5.0)  # the guaranteed duration, far longer than any heartbeat timeout
         job.signal_controller(signal.SIGCONT)
-        steps_go_on(job)
+        advance_steps(job)
         assert job.status()["incidents"] == 0 and "silent" not in job.controller.said
         assert state_of(job, "node0") == "connected"
 
@@ -112,51 +115,53 @@ def test_a_controller_is_stopped_then_killed_and_training_goes_on(references: Pa
         )
         assert another.returncode == 2 and "is being written by another controller" in another.stderr
 
-        # The controller dies with an incident open: the job pauses, so that nobody can have come back.
+        # Kill the controller during an incident. The job is paused, so the recovery cannot have finished.
         job.nodes["node0"].workers()[1].kill()
         job.wait_until(lambda: len(job.ledger("generation")) == 2, 30, "the decision", poll_s=0.1)
-        assert job.status()["state"] == "recovering"  # whoever answers has sent what it had decided before
-        told(job.run.path, "add", "--", "sleep", "300")  # it waits until the job is whole again
+        assert job.status()["state"] == "recovering"  # a reply implies that earlier decisions were sent
+        fill_command(job.run.path, "add", "--", "sleep", "300")  # stays queued until the recovery ends
         job.wait_until(lambda: stages(job) == ["queued"], 30.0, "the queue")
         kill(job.controller.process)
-        steps_go_on(job)
+        advance_steps(job)
         job.nodes["node0"].workers()[2].kill()
         permit(tmp_path, 60)
-        # Rank 1 has come back meanwhile: were its agent the first to say so, the incident would be over before
-        # the second death is told.
+        # Rank 1 has recovered by now. Stop its agent, which could otherwise close the incident before the
+        # second death is reported.
         later = job.nodes["spare0"].agent
         assert later is not None
         later.process.send_signal(signal.SIGSTOP)
         job.controller = job._start(job._command)
         job.wait_until(lambda: "rank 2: worker 2 was ended" in job.controller.said, 30.0, "the death")
         later.process.send_signal(signal.SIGCONT)
-        job.wait_until(lambda: stages(job) == ["running"], 60.0, "the fill job's turn", poll_s=0.1)
-        living = {
+        job.wait_until(lambda: stages(job) == ["running"], 60.0, "the backfill job to start", poll_s=0.1)
+        live = {
             process.pid: worker for node in job.nodes.values() for worker, process in node.workers().items()
         }
-        playing = [row for row in job.status()["workers"] if row["rank"] is not None]
-        assert [living.get(row["pid"]) for row in playing] == [row["worker"] for row in playing] == [0, 3, 4]
-        told(job.run.path, "remove", "1")
+        active = [row for row in job.status()["workers"] if row["rank"] is not None]
+        assert [live.get(row["pid"]) for row in active] == [row["worker"] for row in active] == [0, 3, 4]
+        fill_command(job.run.path, "remove", "1")
         job.wait_until(lambda: stages(job) == ["removed"], 30.0, "its removal")
 
-        # A whole node dies with two of three ranks while no controller lives: nobody will ever say so.
+        # A node with two of the three ranks dies while the controller is down, so no agent ever reports it.
         job.wait_for_spares(["hot", "hot"])
         seen = [note for note in job.ledger("note") if note.get("about") == "evidence"]
         lost = job.node_of_rank(1)
         assert lost is job.node_of_rank(2) is job.nodes["spare0"]
         kill(job.controller.process)
-        steps_go_on(job)
+        advance_steps(job)
         lost.kill()
         job.controller = job._start(job._command)
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed, incidents=2)
+        assert_matches_baseline(job, baseline, incidents=2)
         incident, with_node = job.ledger("incident_closed")
         assert "is lost with node spare0" in with_node["reason"]
         assert [victim["rank"] for victim in with_node["victims"]] == [1, 2]
         assert with_node["resolution"] == "rebuilt" and with_node["bit_exact"]
         assert "rank 1: worker 1 was ended by SIGKILL" in incident["reason"]
         assert incident["resolution"] == "rebuilt" and incident["bit_exact"]
-        assert [victim["rank"] for victim in incident["victims"]] == [1, 2], "both are mended by the next one"
+        assert [victim["rank"] for victim in incident["victims"]] == [1, 2], (
+            "the next controller must recover both ranks"
+        )
         assert "it goes on from entry" in job.controller.said
         assert [note["incident"] for note in seen] == [1] and seen[0]["stands"]
 
@@ -169,12 +174,16 @@ def test_a_controller_is_stopped_then_killed_and_training_goes_on(references: Pa
     assert third.returncode == 2 and "it has ended (exit code 0): choose another --log-dir" in third.stderr
 
 
-def test_a_node_that_stays_alone_ends_even_ranks_that_stand_in_a_collective(tmp_path: Path) -> None:
-    """Before that it is told to leave, by a signal and within a time of our choice; its ranks have nowhere to go."""
-    leaves = ("--drain-signal", "USR1", "--drain-grace", "0.3")
-    with cluster(tmp_path, TRAINED, nodes=1, ranks_per_node=2, spare_nodes=0, agent_options=leaves) as job:
+def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Path) -> None:
+    """First drain the node with a custom signal and grace period, while there is no node to migrate its ranks
+    to.
+    """
+    drain_options = ("--drain-signal", "USR1", "--drain-grace", "0.3")
+    with cluster(
+        tmp_path, ARGUMENTS, nodes=1, ranks_per_node=2, spare_nodes=0, agent_options=drain_options
+    ) as job:
         node = job.nodes["node0"]
-        job.wait_for_step(1)  # its agent has heard that ranks are played here
+        job.wait_for_step(1)  # its agent now knows that it runs ranks
         assert node.agent is not None
         node.agent.process.send_signal(signal.SIGUSR1)
         assert node.agent.process.wait(30) == 128 + signal.SIGUSR1, node.agent.said
@@ -197,10 +206,10 @@ def test_a_node_that_stays_alone_ends_even_ranks_that_stand_in_a_collective(tmp_
     assert list(Path("/dev/shm").glob(f"keepstep-{job.job}*")) == []
 
 
-def test_a_controller_whose_settings_were_variables_comes_back_by_the_command_that_is_shown(
+def test_printed_restart_command_includes_settings_from_the_environment(
     tmp_path: Path,
 ) -> None:
-    """Typed into a shell that has none of them, from another folder."""
+    """The command must work in another directory, in a shell without those variables."""
     plain = {name: text for name, text in os.environ.items() if not name.startswith(("KEEPSTEP_", "PET_"))}
     plain["PATH"] = f"{Path(sys.executable).parent}:{plain['PATH']}"
     given = {"KEEPSTEP_NNODES": "2", "KEEPSTEP_NPROC_PER_NODE": "4", "KEEPSTEP_LOG_DIR": "run"}

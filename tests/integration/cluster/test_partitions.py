@@ -1,6 +1,6 @@
-"""Nodes whose network is cut, in real namespaces: the job goes on elsewhere, and who was cut off never counts again.
+"""Network partitions in real namespaces: the job continues elsewhere and the partitioned workers are fenced.
 
-Nothing is refused and nobody is told: what is sent is lost, as behind a switch that died.
+Packets are dropped silently, as by a failed switch. No connection is refused or reset.
 """
 
 from __future__ import annotations
@@ -14,19 +14,20 @@ import psutil
 import pytest
 
 from keepstep.client.step_reports import kill_to_next_new_step_s
-from tests.integration.jobs import DDP, HOT, HSDP, ending, reference
-from tests.integration.nodes import Cluster, Node, assert_ended_well, cluster, network, permit
+from tests.integration.jobs import DDP, HOT, HSDP, reference, with_steps
+from tests.integration.nodes import Cluster, Node, assert_matches_baseline, cluster, network, permit
 
-TRAINED = (*DDP, *HOT, "--step-s", "0.02")
+ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 EVERY_STEP = {"KEEPSTEP_FINGERPRINT": "steps"}
-# Heartbeats settle it within 2 s on a quiet machine (benchmarks/recovery.py), any other way takes half a minute.
-FOUND_S = 10.0
+# Heartbeats detect a partition within 2 s on an idle machine (benchmarks/recovery.py). Other checks take 30
+# s.
+MAX_RECOVERY_S = 10.0
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 
 def commits(node: Node) -> dict[tuple[int, int], Any]:
-    """What was committed on a node: (rank, step) -> digests of the state after it."""
+    """Return the state digests that a node committed, by (rank, step)."""
     found = {}
     for path in (node.run_dir / "reports").glob("rank-*.jsonl"):
         for text in path.read_text().splitlines():
@@ -37,22 +38,24 @@ def commits(node: Node) -> dict[tuple[int, int], Any]:
 
 
 def assert_nothing_committed_after(job: Cluster, cut_off: Node) -> None:
-    """Its workers went no further than the step that was under way, and had in it what their heirs have."""
+    """Assert that the partitioned workers committed at most the step in progress, with the same state as
+    their replacements.
+    """
     resumed_at = min(line.step for lines in job.reports().lines.values() for line in lines if line.generation)
     theirs = commits(cut_off)
-    heirs = {
+    replacements = {
         at: value for node in job.nodes.values() if node is not cut_off for at, value in commits(node).items()
     }
     assert theirs and max(step for _, step in theirs) <= resumed_at
-    for at in theirs.keys() & heirs.keys():
-        assert theirs[at] == heirs[at], f"rank and step {at}"
-    ours = {worker for worker, place in places(job).items() if place == cut_off.name}
+    for at in theirs.keys() & replacements.keys():
+        assert theirs[at] == replacements[at], f"rank and step {at}"
+    ours = {worker for worker, place in worker_nodes(job).items() if place == cut_off.name}
     lines = [line for lines in job.reports().lines.values() for line in lines if line.worker in ours]
     assert {line.generation for line in lines} == {0}
 
 
-def places(job: Cluster) -> dict[int, str]:
-    """Worker -> its node, of all that were ever started."""
+def worker_nodes(job: Cluster) -> dict[int, str]:
+    """Return the node of every worker that was ever started."""
     return {note["worker"]: note["node"] for note in job.ledger("note") if note["about"] == "worker"}
 
 
@@ -60,17 +63,19 @@ def await_recovery(job: Cluster, incidents: int = 1) -> None:
     job.wait_until(lambda: len(job.ledger("incident_closed")) == incidents, 60, "the recovery", poll_s=0.1)
 
 
-def assert_found_soon(job: Cluster, node: Node, cut_s: float) -> None:
-    """`cut_s`: when its network was cut, unix time. All of its ranks had a next new step soon."""
+def assert_recovered_quickly(job: Cluster, node: Node, cut_s: float) -> None:
+    """Assert that all ranks of `node` made progress soon after the partition at Unix time `cut_s`."""
     reports = job.reports()
     ranks = [victim["rank"] for victim in job.ledger("incident_closed")[0]["victims"]]
     took = [kill_to_next_new_step_s(reports, rank, cut_s) for rank in ranks]
     print(f"{node.name} cut off to the next new step:", took)
-    assert took and all(one is not None and one < FOUND_S for one in took), took
+    assert took and all(one is not None and one < MAX_RECOVERY_S for one in took), took
 
 
 def sleep_through_recovery(job: Cluster, node: Node) -> None:
-    """A worker that nobody can end is stopped, and wakes up when its rank has an heir: it commits nothing."""
+    """Suspend an unreachable worker until its rank is replaced, and assert that it commits nothing when
+    resumed.
+    """
     workers = node.workers()
     sleeper = psutil.Process(workers[min(workers)].pid)
     sleeper.suspend()
@@ -83,55 +88,54 @@ def sleep_through_recovery(job: Cluster, node: Node) -> None:
 
 
 @pytest.mark.parametrize(("victim", "way"), [("node0", "drop_from"), ("node1", "drop_to")])
-def test_a_node_that_is_cut_one_way_is_replaced(
+def test_node_with_a_one_way_partition_is_replaced(
     references: Path, tmp_path: Path, victim: str, way: str
 ) -> None:
-    """node0 plays rank 0 and holds the store of the generation."""
-    undisturbed = reference(references, TRAINED, 4)
-    alone = ("--isolation-timeout", "5") if way == "drop_to" else ()
+    """node0 runs rank 0 and hosts the generation's store."""
+    baseline = reference(references, ARGUMENTS, 4)
+    agent_options = ("--isolation-timeout", "5") if way == "drop_to" else ()
     with (
-        network() as wires,
+        network() as net,
         cluster(
             tmp_path,
-            TRAINED,
+            ARGUMENTS,
             spares=2,
             permitted=6,
-            network=wires,
+            network=net,
             environment=EVERY_STEP,
-            agent_options=alone,
+            agent_options=agent_options,
         ) as job,
     ):
         job.wait_for_spares(["hot", "hot"])
-        # What is under way to a node when it is cut off stands before the word that it is replaced.
-        job.wait_until(lambda: "goes on with the job" in job.controller.said, 30, "deputies")
+        # Wait for replication to settle: a message in flight at the partition would block the notice of
+        # replacement.
+        job.wait_until(lambda: "goes on with the job" in job.controller.said, 30, "followers")
         permit(tmp_path, 1000)
         job.wait_for_step(10)
         cut_s = time.time()
-        getattr(wires, way)(victim)
-        assert_ended_well(job, undisturbed)
+        getattr(net, way)(victim)
+        assert_matches_baseline(job, baseline)
         node = job.nodes[victim]
-        assert_found_soon(job, node, cut_s)
+        assert_recovered_quickly(job, node, cut_s)
         assert_nothing_committed_after(job, node)
         if (
             way == "drop_from"
-        ):  # mostly they hear already now that they are replaced: unless a lost packet stands before it
-            wires.heal(victim)
+        ):  # they usually get the notice before this, unless a lost packet blocks the stream
+            net.heal(victim)
             job.wait_until(lambda: not node.workers(), 30, "the end of its workers")
-        else:  # nobody can tell them anything
+        else:  # they cannot receive anything
             assert node.agent is not None and node.agent.process.wait(60) == 75, job.last_output()
             assert "the controller was gone for 5 s" in node.agent.said and not node.workers()
         reason = job.ledger("incident_closed")[0]["reason"]
     assert f"is lost with node {victim} (it was silent for" in reason and "cannot reach it either" in reason
 
 
-def test_a_node_is_cut_off_for_three_seconds_and_may_only_come_back_with_new_workers(
-    references: Path, tmp_path: Path
-) -> None:
-    trained = (*ending(HSDP, 48), *HOT)
-    undisturbed = reference(references, trained, 4)
+def test_node_rejoins_only_with_new_workers_after_a_short_partition(references: Path, tmp_path: Path) -> None:
+    trained = (*with_steps(HSDP, 48), *HOT)
+    baseline = reference(references, trained, 4)
     with (
-        network() as wires,
-        cluster(tmp_path, trained, spares=2, permitted=6, network=wires, environment=EVERY_STEP) as job,
+        network() as net,
+        cluster(tmp_path, trained, spares=2, permitted=6, network=net, environment=EVERY_STEP) as job,
     ):
         job.wait_for_spares(["hot", "hot"])
         node = job.nodes["node1"]
@@ -139,45 +143,43 @@ def test_a_node_is_cut_off_for_three_seconds_and_may_only_come_back_with_new_wor
         permit(tmp_path, 40)
         job.wait_for_step(10)
         cut_at_s, cut_s = time.time(), time.monotonic()
-        wires.cut("node1")
+        net.cut("node1")
         sleep_through_recovery(job, node)
-        assert_found_soon(job, node, cut_at_s)
+        assert_recovered_quickly(job, node, cut_at_s)
         assert [node.workers()[number].pid for number in old] == [one.pid for one in old.values()], (
-            "nobody told them"
+            "the old workers cannot know yet that they were replaced"
         )
 
         job.wait_until(lambda: time.monotonic() > cut_s + 3.0, 10, "the network")
-        wires.heal("node1")
+        net.heal("node1")
         job.wait_until(
             lambda: not set(old) & set(node.workers()), 30, "the end of the old workers", poll_s=0.1
         )
         for number in old:
             assert "leaves: " in (node.run_dir / "logs" / f"worker-{number}.stderr").read_text()
         job.wait_for_spares(["hot", "hot"])
-        assert sorted(places(job)[number] for number in node.workers()) == ["node1", "node1"]
+        assert sorted(worker_nodes(job)[number] for number in node.workers()) == ["node1", "node1"]
         assert "node node1 is heard again; it was given up while it was silent" in job.controller.said
 
         job.wait_for_step(35)
-        job.nodes["spare0"].kill()  # as whose heirs the node counts again
+        job.nodes["spare0"].kill()  # the rejoined node must supply the replacements
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed, incidents=2)
+        assert_matches_baseline(job, baseline, incidents=2)
         maps = [set(generation["ranks"]) for generation in job.ledger("generation")]
     assert set(old) <= maps[0] and not any(set(old) & later for later in maps[1:])
 
 
-def test_a_node_that_stays_cut_off_ends_its_workers_and_is_welcome_when_it_comes_back(
-    references: Path, tmp_path: Path
-) -> None:
-    """The node of rank 0 and the store; it is alone for longer than the time that it may be alone."""
-    undisturbed = reference(references, TRAINED, 4)
+def test_node_stops_its_workers_in_a_long_partition_and_can_rejoin(references: Path, tmp_path: Path) -> None:
+    """The node with rank 0 and the store is partitioned for longer than its isolation timeout."""
+    baseline = reference(references, ARGUMENTS, 4)
     with (
-        network() as wires,
+        network() as net,
         cluster(
             tmp_path,
-            TRAINED,
+            ARGUMENTS,
             spares=2,
             permitted=6,
-            network=wires,
+            network=net,
             environment=EVERY_STEP,
             agent_options=("--isolation-timeout", "5"),
         ) as job,
@@ -188,50 +190,50 @@ def test_a_node_that_stays_cut_off_ends_its_workers_and_is_welcome_when_it_comes
         permit(tmp_path, 40)
         job.wait_for_step(10)
         cut_s = time.time()
-        wires.cut("node0")
+        net.cut("node0")
         sleep_through_recovery(job, node)
-        assert_found_soon(job, node, cut_s)
+        assert_recovered_quickly(job, node, cut_s)
         assert node.agent.process.wait(60) == 75, node.agent.said
         assert "the controller was gone for 5 s" in node.agent.said
         assert not node.workers()
         assert_nothing_committed_after(job, node)
 
-        wires.heal("node0")
+        net.heal("node0")
         node.start()
         job.wait_for_spares(["hot", "hot"])
         assert not {0, 1} & set(node.workers())
         job.wait_for_step(35)
         job.nodes["node1"].kill()
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed, incidents=2)
-        assert {places(job)[number] for number in job.ledger("generation")[-1]["ranks"]} == {
+        assert_matches_baseline(job, baseline, incidents=2)
+        assert {worker_nodes(job)[number] for number in job.ledger("generation")[-1]["ranks"]} == {
             "node0",
             "spare0",
         }
 
 
-def test_a_node_that_only_the_controller_still_hears_is_replaced_and_comes_back_with_its_network(
+def test_node_reachable_only_by_the_controller_is_replaced_and_rejoins(
     references: Path, tmp_path: Path
 ) -> None:
-    undisturbed = reference(references, TRAINED, 4)
+    baseline = reference(references, ARGUMENTS, 4)
     with (
-        network() as wires,
-        cluster(tmp_path, TRAINED, spares=2, permitted=6, network=wires, environment=EVERY_STEP) as job,
+        network() as net,
+        cluster(tmp_path, ARGUMENTS, spares=2, permitted=6, network=net, environment=EVERY_STEP) as job,
     ):
         job.wait_for_spares(["hot", "hot"])
         node = job.nodes["node0"]
         permit(tmp_path, 60)
         job.wait_for_step(10)
         cut_s = time.time()
-        wires.isolate("node0")
+        net.isolate("node0")
         job.wait_for_step(59, timeout_s=40)
-        assert_found_soon(job, node, cut_s)
+        assert_recovered_quickly(job, node, cut_s)
         assert_nothing_committed_after(job, node)
         job.wait_until(lambda: not node.workers(), 30, "the end of its workers", poll_s=0.1)
-        assert job.spares() == [], "none is started where nobody could reach it"
+        assert job.spares() == [], "no spare may start on an unreachable node"
 
-        wires.rejoin("node0")
+        net.rejoin("node0")
         job.wait_for_spares(["hot", "hot"])
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed)
+        assert_matches_baseline(job, baseline)
         assert "node1, spare0 cannot reach it" in job.ledger("incident_closed")[0]["reason"]

@@ -1,4 +1,4 @@
-"""Names with several addresses and nodes behind a translating router, with real agents on machines of their own."""
+"""Host names with several addresses and nodes behind NAT, with real agents in network namespaces."""
 
 from __future__ import annotations
 
@@ -23,59 +23,57 @@ INSIDE = "192.168.5.2"
 
 
 @contextlib.contextmanager
-def names(wires: Network, machine: str, lines: str) -> Iterator[None]:
-    """What that machine's /etc/hosts holds: `ip netns exec` puts it in place."""
-    folder = Path("/etc/netns") / wires.inside(machine)[-1]
+def hosts_file(net: Network, machine: str, lines: str) -> Iterator[None]:
+    """Set a machine's /etc/hosts, which `ip netns exec` mounts from /etc/netns."""
+    folder = Path("/etc/netns") / net.inside(machine)[-1]
     folder.mkdir(parents=True)
     try:
         (folder / "hosts").write_text(lines)
         yield
     finally:
         shutil.rmtree(folder)
-        with contextlib.suppress(OSError):  # others have theirs there
+        with contextlib.suppress(OSError):  # other namespaces may still use it
             folder.parent.rmdir()
 
 
-def on(wires: Network, machine: str, *command: str) -> None:
-    subprocess.run([*wires.inside(machine), *command], check=True)
+def run_on(net: Network, machine: str, *command: str) -> None:
+    subprocess.run([*net.inside(machine), *command], check=True)
 
 
-def hide(wires: Network, machine: str, nft: str, *, forwarded: int | None = None) -> str:
-    """Put a machine behind a router that translates its address. Returns the one that others see.
+def put_behind_nat(net: Network, machine: str, nft: str, *, forwarded: int | None = None) -> str:
+    """Put a machine behind NAT and return its external address.
 
-    `forwarded`: the one port at which others reach it from outside.
+    `forwarded` is the only port that can be reached from outside.
     """
-    outside = wires.add(machine)
-    on(wires, machine, "ip", "addr", "del", f"{outside}/24", "dev", "eth0")
-    on(wires, machine, "ip", "addr", "add", f"{INSIDE}/24", "dev", "eth0")
-    on(wires, machine, "ip", "route", "add", f"{SUBNET}.0/24", "dev", "eth0")
+    outside = net.add(machine)
+    run_on(net, machine, "ip", "addr", "del", f"{outside}/24", "dev", "eth0")
+    run_on(net, machine, "ip", "addr", "add", f"{INSIDE}/24", "dev", "eth0")
+    run_on(net, machine, "ip", "route", "add", f"{SUBNET}.0/24", "dev", "eth0")
     rule = f"ip saddr {INSIDE} snat to {outside}"
     chains = f"chain out {{ type nat hook postrouting priority 100; {rule}; }};"
     if forwarded is not None:
         rule = f"ip daddr {outside} tcp dport {forwarded} dnat to {INSIDE}"
         chains += f" chain in {{ type nat hook prerouting priority -100; {rule}; }};"
     table = f"table ip outside {{ {chains} }}"
-    done = subprocess.run(
-        [*wires.inside(machine), nft, "-f", "-"], input=table, text=True, capture_output=True
-    )
+    done = subprocess.run([*net.inside(machine), nft, "-f", "-"], input=table, text=True, capture_output=True)
     if "Could not process rule" in done.stderr:
-        pytest.skip(f"this kernel translates no addresses: {done.stderr.strip()[:200]}")
+        pytest.skip(f"this kernel does not support NAT: {done.stderr.strip()[:200]}")
     assert done.returncode == 0, done.stderr
     return outside
 
 
-def test_an_agent_finds_the_one_address_of_a_name_at_which_the_controller_listens(tmp_path: Path) -> None:
+def test_agent_tries_each_address_of_the_controllers_host_name(tmp_path: Path) -> None:
     (script := tmp_path / "idle.py").write_text(IDLE)
     with (
-        network() as wires,
-        cluster(tmp_path, [str(script)], nodes=1, ranks_per_node=1, spare_nodes=0, network=wires) as job,
+        network() as net,
+        cluster(tmp_path, [str(script)], nodes=1, ranks_per_node=1, spare_nodes=0, network=net) as job,
     ):
         other = f"{SUBNET}.200"
-        on(wires, CONTROLLER, "ip", "addr", "add", f"{other}/24", "dev", "eth0")
-        address = wires.add("named")
-        with names(wires, "named", f"{other} meeting\n{wires.hosts[CONTROLLER]} meeting\n"):
+        run_on(net, CONTROLLER, "ip", "addr", "add", f"{other}/24", "dev", "eth0")
+        address = net.add("named")
+        with hosts_file(net, "named", f"{other} meeting\n{net.hosts[CONTROLLER]} meeting\n"):
             job.url = f"http://meeting:{PORT}"
-            node = job.add("named", slots=1, address=address, prefix=wires.inside("named"))
+            node = job.add("named", slots=1, address=address, prefix=net.inside("named"))
             job.wait_until(
                 lambda: node.agent is not None and "named takes part in job" in node.agent.said,
                 30,
@@ -83,44 +81,44 @@ def test_an_agent_finds_the_one_address_of_a_name_at_which_the_controller_listen
             )
 
 
-def test_a_node_behind_a_translating_router_is_refused_in_clear_words(tmp_path: Path) -> None:
+def test_node_behind_nat_is_rejected_with_an_explanation(tmp_path: Path) -> None:
     if (nft := shutil.which("nft")) is None:
-        lacking("nftables", "a translating router needs the command `nft` (nftables)")
+        lacking("nftables", "NAT needs the `nft` command (nftables)")
     (script := tmp_path / "idle.py").write_text(IDLE)
     with (
-        network() as wires,
-        cluster(tmp_path, [str(script)], nodes=1, ranks_per_node=1, spare_nodes=0, network=wires) as job,
+        network() as net,
+        cluster(tmp_path, [str(script)], nodes=1, ranks_per_node=1, spare_nodes=0, network=net) as job,
     ):
-        outside = hide(wires, "behind", nft)
+        outside = put_behind_nat(net, "behind", nft)
 
         def join(*options: str) -> tuple[int, str]:
             agent = [sys.executable, "-m", "keepstep", "agent", "--join", job.url]
             done = subprocess.run(
-                [*wires.inside("behind"), *agent, "--token-file", str(job.token_file), *options],
+                [*net.inside("behind"), *agent, "--token-file", str(job.token_file), *options],
                 env=job.environment, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,
             )  # fmt: skip
             return done.returncode, done.stderr
 
-        code, said = join("--node", "behind")
+        code, output = join("--node", "behind")
         assert code == 1
-        assert f"no connection from here to {INSIDE}:" in said and f"(you come from {outside})" in said
+        assert f"no connection from here to {INSIDE}:" in output and f"(you come from {outside})" in output
         assert f"it says that others reach it at {INSIDE}:" in job.controller.said
-        code, said = join("--advertise", outside)
-        assert code == 2 and "outside address of a translating router (NAT) cannot serve" in said
+        code, output = join("--advertise", outside)
+        assert code == 2 and "outside address of a translating router (NAT) cannot serve" in output
 
 
-def test_a_node_that_reaches_only_the_controller_of_node_0_and_not_node_0_is_told_so(tmp_path: Path) -> None:
+def test_node_that_reaches_the_controller_but_not_its_agent_gets_an_error(tmp_path: Path) -> None:
     if (nft := shutil.which("nft")) is None:
-        pytest.skip("a translating router needs the command `nft` (nftables)")
+        pytest.skip("NAT needs the `nft` command (nftables)")
     (script := tmp_path / "idle.py").write_text(IDLE)
-    with network() as wires:
-        outside = hide(wires, "node0", nft, forwarded=PORT)
-        wires.add("node1")
+    with network() as net:
+        outside = put_behind_nat(net, "node0", nft, forwarded=PORT)
+        net.add("node1")
 
         def launch(node: int, *options: str) -> subprocess.Popen[str]:
             return subprocess.Popen(
                 [
-                    *(*wires.inside(f"node{node}"), sys.executable, "-m", "keepstep", "run", "--nnodes", "2"),
+                    *(*net.inside(f"node{node}"), sys.executable, "-m", "keepstep", "run", "--nnodes", "2"),
                     *("--node-rank", str(node), "--rdzv-endpoint", f"{outside}:{PORT}", *options),
                     *("--log-dir", str(tmp_path / f"run-{node}"), str(script)),
                 ],
@@ -129,10 +127,10 @@ def test_a_node_that_reaches_only_the_controller_of_node_0_and_not_node_0_is_tol
 
         with launch(0, "--bind", f"{INSIDE}:{PORT}") as head, launch(1) as other:
             try:
-                _, said = other.communicate(timeout=60)
-                assert other.returncode == 2, said
-                assert f"{outside}:{PORT} answers, but the agent of that machine is not reached" in said
-                assert f"from here at {INSIDE}:" in said and "with --advertise ADDRESS" in said
+                _, output = other.communicate(timeout=60)
+                assert other.returncode == 2, output
+                assert f"{outside}:{PORT} answers, but the agent of that machine is not reached" in output
+                assert f"from here at {INSIDE}:" in output and "with --advertise ADDRESS" in output
             finally:
                 other.kill()
                 head.terminate()

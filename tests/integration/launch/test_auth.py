@@ -1,4 +1,6 @@
-"""Tokens and certificates with the real commands: each stranger gets one clear line, and a whole job runs over TLS."""
+"""Tokens and certificates with the real commands: bad credentials get a one-line error, and jobs run over
+TLS.
+"""
 
 from __future__ import annotations
 
@@ -12,36 +14,36 @@ import pytest
 
 from keepstep.wire.tls import TlsFiles
 from tests.integration.jobs import DDP, HOT, reference
-from tests.integration.nodes import assert_ended_well, cluster, permit
+from tests.integration.nodes import assert_matches_baseline, cluster, permit
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster
 
 FAKE = Path(__file__).parents[1] / "fake_worker.py"
-TRAINED = (*DDP, *HOT, "--step-s", "0.02")
+ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")
-def own(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls") / "own")
 
 
 @pytest.fixture(scope="module")
-def waiting(own: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A controller with TLS that waits for its nodes."""
+def controller(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Yield a TLS controller that is waiting for its nodes."""
     folder = tmp_path_factory.mktemp("waiting")
-    environment = own.issue("controller", ["127.0.0.1"]).environment()
+    environment = authority.issue("controller", ["127.0.0.1"]).environment()
     with Cluster(folder, [str(FAKE), "--steps", "1"], environment=environment) as found:
         yield found
 
 
 def agent(folder: Path, url: str, token_file: Path, tls: TlsFiles | None) -> tuple[int, str]:
-    """Exit code and the one line of an agent that is turned away."""
+    """Run an agent that will be rejected, and return its exit code and error line."""
     files = () if tls is None else ("--tls-cert", tls.cert, "--tls-key", tls.key, "--tls-ca", tls.ca)
     done = subprocess.run(
         [
-            *(sys.executable, "-m", "keepstep", "agent", "--join", url, "--node", "stranger"),
+            *(sys.executable, "-m", "keepstep", "agent", "--join", url, "--node", "rejected"),
             *("--join-timeout", "3", "--token-file", str(token_file), *files),
         ],
         cwd=folder,
@@ -49,15 +51,19 @@ def agent(folder: Path, url: str, token_file: Path, tls: TlsFiles | None) -> tup
         text=True,
         timeout=60,
     )
-    said = (done.stdout + done.stderr).splitlines()
-    lines = [line for line in said if "waiting for the controller" not in line and "joins job" not in line]
+    all_lines = (done.stdout + done.stderr).splitlines()
+    lines = [
+        line for line in all_lines if "waiting for the controller" not in line and "joins job" not in line
+    ]
     assert len(lines) == 1 and "Traceback" not in lines[0], done
     return done.returncode, lines[0]
 
 
-def test_every_stranger_gets_one_clear_line(waiting: Cluster, own: Authority, tmp_path: Path) -> None:
+def test_bad_credentials_get_a_one_line_error(
+    controller: Cluster, authority: Authority, tmp_path: Path
+) -> None:
     foreign = Authority(tmp_path / "foreign", "somebody else")
-    good, token, url = own.issue("agent"), waiting.token_file, waiting.url
+    good, token, url = authority.issue("agent"), controller.token_file, controller.url
     assert url.startswith("https://127.0.0.1:")
     wrong = tmp_path / "wrong"
     wrong.touch(mode=0o600)
@@ -70,7 +76,7 @@ def test_every_stranger_gets_one_clear_line(waiting: Cluster, own: Authority, tm
     mixed = TlsFiles(cert=foreign.issue("mixed").cert, key=str(foreign.folder / "mixed.key"), ca=good.ca)
     code, line = agent(tmp_path, url, token, mixed)
     assert code == 2 and "mixed.pem is not signed by the authority in --tls-ca" in line
-    code, line = agent(tmp_path, url, token, own.issue("late", expired=True))
+    code, line = agent(tmp_path, url, token, authority.issue("late", expired=True))
     assert code == 2 and "late.pem has expired" in line
     code, line = agent(tmp_path, url.replace("127.0.0.1", "localhost"), token, good)
     assert code == 2 and "is for another host" in line
@@ -82,35 +88,37 @@ def test_every_stranger_gets_one_clear_line(waiting: Cluster, own: Authority, tm
     code, line = agent(tmp_path, url, token, good)
     assert code == 2 and "can be read by others" in line
     token.chmod(0o600)
-    reader = waiting.run.read_token_file
+    reader = controller.run.read_token_file
     code, line = agent(tmp_path, url, reader, good)
     assert code == 1 and "may only read" in line
 
 
-def test_a_whole_job_runs_over_tls_and_no_command_line_shows_the_token(
-    references: Path, tmp_path: Path, own: Authority
+def test_job_runs_over_tls_without_leaking_the_token(
+    references: Path, tmp_path: Path, authority: Authority
 ) -> None:
-    undisturbed = reference(references, TRAINED, 2)
-    # One certificate for every node: nodes are told apart by address and token.
-    environment = own.issue("everybody", ["127.0.0.1"]).environment()
-    with cluster(tmp_path, TRAINED, ranks_per_node=1, spares=1, permitted=6, environment=environment) as job:
+    baseline = reference(references, ARGUMENTS, 2)
+    # All nodes share one certificate. They are identified by address and token.
+    environment = authority.issue("everybody", ["127.0.0.1"]).environment()
+    with cluster(
+        tmp_path, ARGUMENTS, ranks_per_node=1, spares=1, permitted=6, environment=environment
+    ) as job:
         job.wait_for_spares(["hot"])
         words = [word for process in psutil.process_iter() for word in _command_line(process)]
         assert str(job.token_file) in words and not any(job.token in word for word in words)
         (victim,) = job.nodes["node1"].workers().values()
         victim.kill()
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed)
+        assert_matches_baseline(job, baseline)
     written = [path for path in tmp_path.rglob("*") if path.is_file()]
-    told = {path.name for path in written}
+    names = {path.name for path in written}
     assert {
         "ledger.sqlite",
         "job.json",
         "controller.console.txt",
         "agent.console.txt",
         "worker-0.stderr",
-    } <= told, told
-    # Consoles, logs, evidence, ledger: of all that the job leaves behind, only the file made for it holds the token.
+    } <= names, names
+    # Only the token file may contain the token: no console output, log, diagnostics file or ledger.
     assert [path for path in written if job.token.encode() in path.read_bytes()] == [job.token_file]
 
 

@@ -1,6 +1,6 @@
-"""What can be seen and asked of a job that `keepstep run` started, during it and afterwards; and by whom.
+"""Inspecting and controlling a job during and after `keepstep run`, and the access checks for it.
 
-The workers are small scripts that speak the wire without torch.
+The workers are fakes that speak the wire protocol without torch.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from tests.integration.launched import (
     LONG,
     ROOT,
     TWO_AND_A_SPARE,
-    Launched,
-    assert_nothing_is_left,
+    FakeWorkerJob,
+    assert_cleaned_up,
 )
 
 ERASE_LINE = b"\x1b[2K"
@@ -41,28 +41,30 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 # ---- incidents ------------------------------------------------------------------------------------
 
 
-def assert_seen_from_elsewhere(job: Launched, incident: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    """Any machine sees the same with the token that may only read; over a shared disk too, where no pid can be looked at."""
+def assert_readable_remotely(job: FakeWorkerJob, incident: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    """Assert the same results with the read-only token, and through a shared disk where the pid cannot be
+    checked.
+    """
     capsys.readouterr()
 
-    def told(*command: str) -> str:
+    def cli(*command: str) -> str:
         assert run(list(command)) == 0, capsys.readouterr().err
         return capsys.readouterr().out
 
     named = ("--join", job.address().url, "--token-file", str(job.run_dir / "token.read"))
-    assert json.loads(told("incidents", *named, "show", "1", "--json")) == incident
-    assert json.loads(told("status", *named, "--json"))["live"]
-    assert "worker 2 on node0 plays rank 1" in told("logs", *named, "--rank", "1")
-    assert json.loads(told("replicas", *named, "--json"))["live"]
+    assert json.loads(cli("incidents", *named, "show", "1", "--json")) == incident
+    assert json.loads(cli("status", *named, "--json"))["live"]
+    assert "worker 2 on node0 plays rank 1" in cli("logs", *named, "--rank", "1")
+    assert json.loads(cli("replicas", *named, "--json"))["live"]
     file = RunDirectory(job.run_dir).address_file
     before = file.read_text()
     write_private(file, json.dumps({**json.loads(before), "machine": "another", "pid": 2**22 + 7}))
-    assert json.loads(told("status", str(job.run_dir), "--json"))["live"]
+    assert json.loads(cli("status", str(job.run_dir), "--json"))["live"]
     write_private(file, before)
 
 
-def assert_drawn_again_while_it_lives(job: Launched) -> None:
-    """`status --watch` on a terminal: the same table in place, with a newer step."""
+def assert_watch_redraws(job: FakeWorkerJob) -> None:
+    """Assert that `status --watch` on a terminal redraws its table in place with a newer step."""
     leader, follower = os.openpty()
     watcher = subprocess.Popen(
         [sys.executable, "-m", "keepstep", "status", "--watch", str(job.run_dir)],
@@ -73,31 +75,33 @@ def assert_drawn_again_while_it_lives(job: Launched) -> None:
     os.close(follower)
     drawn = b""
 
-    def goes_on() -> bool:
+    def step_advanced() -> bool:
         nonlocal drawn
-        drawn += os.read(leader, 4096)  # fails when the watcher has ended
+        drawn += os.read(leader, 4096)  # raises if the watcher has exited
         return len(set(re.findall(rb"running  step (\d+)  generation 0", drawn))) > 1
 
     try:
-        job.until(goes_on)
-        assert drawn.count(b"playing") >= 4 and ERASE_LINE in drawn, "what was drawn is drawn over"
+        job.until(step_advanced)
+        assert drawn.count(b"playing") >= 4 and ERASE_LINE in drawn, "the table must be redrawn in place"
     finally:
         watcher.kill()
         watcher.wait()
         os.close(leader)
 
 
-def test_a_killed_rank_is_an_incident_that_can_be_read_while_the_job_runs_and_afterwards(
-    launch: Callable[..., Launched], capsys: pytest.CaptureFixture[str]
+def test_incident_is_readable_during_and_after_the_job(
+    launch: Callable[..., FakeWorkerJob], capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = launch(*TWO_AND_A_SPARE, *LONG)
     job.until(job.training)
-    assert_drawn_again_while_it_lives(job)
+    assert_watch_redraws(job)
     job.worker(1).kill()
-    job.until(lambda: "incident 1 is over" in job.said)
-    job.until(lambda: "blame" in job.incidents("show", "1"))  # the nodes' evidence may come after the end
+    job.until(lambda: "incident 1 is over" in job.output)
+    job.until(
+        lambda: "blame" in job.incidents("show", "1")
+    )  # diagnostics may arrive after the incident closes
     live = job.incidents("show", "1")
-    assert_seen_from_elsewhere(job, live, capsys)
+    assert_readable_remotely(job, live, capsys)
     _, status = job.ask("/api/status")
     assert [one["worker"] for one in status["workers"] if one["rank"] == 1] == [2]
     job.process.send_signal(signal.SIGTERM)
@@ -107,33 +111,35 @@ def test_a_killed_rank_is_an_incident_that_can_be_read_while_the_job_runs_and_af
     assert "SIGKILL" in live["reason"] and live["replacements"] == {"1": 2}
     assert set(live["phases_s"]) == {"detect", "decide", "connect", "vote", "transfer", "resume"}
     assert live["steps_lost"] == 0 and live["phases_s"]["vote"] == 0.002
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_status_watches_a_job_until_it_ends(launch: Callable[..., Launched]) -> None:
+def test_status_watch_follows_a_job_until_it_ends(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch(*TWO_AND_A_SPARE, str(FAKE), "--steps", "150")
     job.until(job.training)
     command = [sys.executable, "-m", "keepstep", "status", "--run", str(job.run_dir), "--watch", "--json"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
-    pictures = [json.loads(line) for line in done.stdout.splitlines()]
-    assert pictures[0]["live"] and pictures[0]["state"] == "running"
-    assert not pictures[-1]["live"] and pictures[-1]["state"] == "finished" and pictures[-1]["exit_code"] == 0
+    snapshots = [json.loads(line) for line in done.stdout.splitlines()]
+    assert snapshots[0]["live"] and snapshots[0]["state"] == "running"
+    assert (
+        not snapshots[-1]["live"] and snapshots[-1]["state"] == "finished" and snapshots[-1]["exit_code"] == 0
+    )
     assert job.end() == 0
 
 
-def test_observing_says_what_it_would_do_and_does_nothing(launch: Callable[..., Launched]) -> None:
+def test_observe_mode_logs_actions_without_taking_them(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch(*TWO_AND_A_SPARE, "--mode", "observe", *LONG)
     job.until(job.training)
     job.worker(1).kill()
     assert job.end() != 0
-    assert "observe:" in job.said and "would" in job.said
-    assert_nothing_is_left(job)
+    assert "observe:" in job.output and "would" in job.output
+    assert_cleaned_up(job)
 
 
-# ---- strangers ------------------------------------------------------------------------------------
+# ---- unauthenticated clients-----------------------------------------------------------------------
 
 
-def test_a_stranger_without_the_token_gets_nothing_from_any_door(launch: Callable[..., Launched]) -> None:
+def test_every_endpoint_rejects_a_wrong_token(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch("--nproc-per-node", "2", *LONG)
     job.until(job.training)
     for path in ("/api/status", "/api/incidents", "/api/incidents/1"):
@@ -150,11 +156,11 @@ def test_a_stranger_without_the_token_gets_nothing_from_any_door(launch: Callabl
             while (data := framing.recv_frame(sock)) is not None:
                 answers.append(codec.decode(data))
     assert all(isinstance(one, Fenced) for one in answers)
-    doors = [
-        door.laddr.ip
+    addresses = [
+        connection.laddr.ip
         for process in (psutil.Process(job.process.pid), *job.members())
-        for door in process.net_connections("inet")
-        if door.status == psutil.CONN_LISTEN
+        for connection in process.net_connections("inet")
+        if connection.status == psutil.CONN_LISTEN
     ]
-    assert doors and set(doors) == {"127.0.0.1"}, "without --bind nobody listens beyond this machine"
+    assert addresses and set(addresses) == {"127.0.0.1"}, "without --bind, only loopback may be used"
     assert job.process.poll() is None and job.training()

@@ -1,4 +1,4 @@
-"""README's quick start, as it stands there: the script, a kill, and what the commands then say."""
+"""The README's quick start: its script survives a kill, and the commands report the incident."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ README = Path(__file__).resolve().parents[3] / "README.md"
 STEPS = 16
 
 
-def told(*command: str) -> str:
+def cli(*command: str) -> str:
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", *command],
         stdout=subprocess.PIPE,
@@ -28,7 +28,7 @@ def told(*command: str) -> str:
 
 @pytest.mark.integration
 @pytest.mark.timeout(150)
-def test_the_quick_start_trains_through_a_kill_and_can_be_looked_at(tmp_path: Path) -> None:
+def test_quick_start_survives_a_kill_and_reports_it(tmp_path: Path) -> None:
     [script] = re.findall(
         r"^```python\n(.*?)^```", README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
     )
@@ -39,9 +39,9 @@ def test_the_quick_start_trains_through_a_kill_and_can_be_looked_at(tmp_path: Pa
     options = ["--tee", "3"]
     job = run_job(run_dir, [str(path)], ranks=2, spares=1, faults=["rank=1,step=7"], options=options)
     assert job.status == 0, job.output + job.worker_log()
-    # With --tee 3 every rank's words are on the console, with who said them.
-    said = set(re.findall(r"\[rank (\d) \| worker (\d) \| gen 1\] the last loss is \d", job.output))
-    assert said == {("0", "0"), ("1", "2")}, job.output
-    status = told("status", str(run_dir))
+    # With --tee 3, every rank's output reaches the console with a prefix.
+    printed = set(re.findall(r"\[rank (\d) \| worker (\d) \| gen 1\] the last loss is \d", job.output))
+    assert printed == {("0", "0"), ("1", "2")}, job.output
+    status = cli("status", str(run_dir))
     assert f"finished  step {STEPS}  generation 1\n" in status and "finished after" in status
-    assert "SIGKILL" in told("incidents", "show", "1", "--run", str(run_dir))
+    assert "SIGKILL" in cli("incidents", "show", "1", "--run", str(run_dir))

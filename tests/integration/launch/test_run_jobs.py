@@ -1,6 +1,6 @@
-"""`keepstep run` with real processes: how jobs end, and that nothing of them is ever left.
+"""`keepstep run` with real processes: how jobs exit, and that they leave nothing behind.
 
-The workers are small scripts that speak the wire without torch; what matters here is everything around.
+The workers are fakes that speak the wire protocol without torch.
 """
 
 from __future__ import annotations
@@ -30,25 +30,27 @@ from tests.integration.launched import (
     LONG,
     ROOT,
     TWO_AND_A_SPARE,
-    Launched,
-    assert_nothing_is_left,
+    FakeWorkerJob,
+    assert_cleaned_up,
 )
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
-# `python -m keepstep`, but that an hour of the ledger's head lasts 50 ms.
-SHORT_HOURS = (
+# Like `python -m keepstep`, but logs the ledger head every 50 ms instead of every hour.
+FREQUENT_HEADS = (
     "from keepstep.ledger.signing import Heads; Heads.run.__defaults__ = (0.05,); "
     "from keepstep.__main__ import main; main()"
 )
-TOLD_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")
+LOGGED_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")
 
 
-# ---- the ordinary end -----------------------------------------------------------------------------
+# ---- normal exit ----- -----------------------------------------------------------------------------
 
 
 def signing(folder: Path) -> tuple[str, ...]:
-    """Options with which the ledger is signed, and its public.pem; none without `cryptography`."""
+    """Write a key pair and return the options that sign the ledger. Without `cryptography`, return no
+    options.
+    """
     if importlib.util.find_spec("cryptography") is None:
         return ()
     from cryptography.hazmat.primitives import serialization as form
@@ -64,8 +66,8 @@ def signing(folder: Path) -> tuple[str, ...]:
     return ("--ledger-key", str(private))
 
 
-def test_a_job_runs_to_its_end_and_leaves_only_its_run_directory_with_a_signed_ledger(
-    launch: Callable[..., Launched], tmp_path: Path
+def test_finished_job_leaves_only_its_run_directory_with_a_signed_ledger(
+    launch: Callable[..., FakeWorkerJob], tmp_path: Path
 ) -> None:
     job = launch(*TWO_AND_A_SPARE, *signing(tmp_path), str(FAKE), "--steps", "60")
     sockets: set[str] = set()
@@ -75,7 +77,7 @@ def test_a_job_runs_to_its_end_and_leaves_only_its_run_directory_with_a_signed_l
     assert RunDirectory(job.run_dir).token_file.stat().st_mode & 0o777 == 0o600
     assert RunDirectory(job.run_dir).address_file.stat().st_mode & 0o777 == 0o600
     assert job.end() == 0
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
     assert not any(Path(path).exists() or Path(path).parent.exists() for path in sockets)
     with pytest.raises(ConnectionRefusedError):
         http.client.HTTPConnection(address.url.removeprefix("http://"), timeout=5).connect()
@@ -88,13 +90,13 @@ def test_a_job_runs_to_its_end_and_leaves_only_its_run_directory_with_a_signed_l
             run(["guarantee", "verify", str(job.run_dir), "--public-key", str(tmp_path / "public.pem")]) == 0
         )
     assert kinds[-1] == "end"
-    assert "finished after" in job.said and "Traceback" not in job.said
-    assert f"ledger head {newest.hash[:16]}" in job.said
+    assert "finished after" in job.output and "Traceback" not in job.output
+    assert f"ledger head {newest.hash[:16]}" in job.output
 
 
 @pytest.mark.parametrize("launch_as", ["module", "program"])
-def test_a_module_and_a_program_are_started_as_torchrun_does(
-    launch: Callable[..., Launched], tmp_path: Path, launch_as: str
+def test_modules_and_programs_launch_as_under_torchrun(
+    launch: Callable[..., FakeWorkerJob], tmp_path: Path, launch_as: str
 ) -> None:
     shutil.copy(FAKE, tmp_path / "my_worker.py")
     program = tmp_path / "program.sh"
@@ -105,59 +107,61 @@ def test_a_module_and_a_program_are_started_as_torchrun_does(
         "--standalone", "--nnodes=1", "--nproc_per_node=2", "--rdzv-conf=timeout=5", *what, "--steps", "5"
     )
     assert job.end() == 0
-    assert "--rdzv-conf has no effect" in job.said
-    assert_nothing_is_left(job)
+    assert "--rdzv-conf has no effect" in job.output
+    assert_cleaned_up(job)
 
 
-# ---- being stopped --------------------------------------------------------------------------------
+# ---- signals ----- --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
 )
-def test_a_signal_ends_everything_in_order(launch: Callable[..., Launched], number: int, code: int) -> None:
+def test_signal_shuts_the_job_down_gracefully(
+    launch: Callable[..., FakeWorkerJob], number: int, code: int
+) -> None:
     job = launch(*TWO_AND_A_SPARE, *LONG, "--child")
     job.until(job.training)
     assert len(job.members()) >= 6  # three workers, each with a child of its own
     job.process.send_signal(number)
     assert job.end() == code
-    assert_nothing_is_left(job)
-    assert "ending the job in order" in job.said and "\nTraceback" not in job.said
-    assert ("] KeyboardInterrupt" in job.said) == (job.process.returncode == 130)
+    assert_cleaned_up(job)
+    assert "ending the job in order" in job.output and "\nTraceback" not in job.output
+    assert ("] KeyboardInterrupt" in job.output) == (job.process.returncode == 130)
 
 
-def test_the_second_ctrl_c_ends_at_once_what_ignores_the_first(launch: Callable[..., Launched]) -> None:
-    job = launch(*TWO_AND_A_SPARE, "--shutdown-timeout", "100", *LONG, "--stubborn", "--child")
+def test_second_ctrl_c_kills_workers_that_ignore_the_first(launch: Callable[..., FakeWorkerJob]) -> None:
+    job = launch(*TWO_AND_A_SPARE, "--shutdown-timeout", "100", *LONG, "--ignore-signals", "--child")
     job.until(job.training)
     job.process.send_signal(signal.SIGINT)
-    job.until(lambda: "ending the job in order" in job.said)
+    job.until(lambda: "ending the job in order" in job.output)
     with pytest.raises(subprocess.TimeoutExpired):
         job.process.wait(1.0)
     job.process.send_signal(signal.SIGINT)
     assert job.end(timeout_s=15) == 130
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_a_worker_that_ignores_sigterm_is_killed_after_the_time_given(
-    launch: Callable[..., Launched],
+def test_worker_that_ignores_sigterm_is_killed_after_the_shutdown_timeout(
+    launch: Callable[..., FakeWorkerJob],
 ) -> None:
-    job = launch("--nproc-per-node", "2", "--shutdown-timeout", "0.5", *LONG, "--stubborn")
+    job = launch("--nproc-per-node", "2", "--shutdown-timeout", "0.5", *LONG, "--ignore-signals")
     job.until(job.training)
     job.process.send_signal(signal.SIGTERM)
     assert job.end(timeout_s=25) == 143
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_a_signal_while_workers_still_start_leaves_nothing_either(launch: Callable[..., Launched]) -> None:
+def test_signal_during_worker_startup_leaves_nothing_behind(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch(*TWO_AND_A_SPARE, *LONG)
     job.until(lambda: bool(job.members()))
     job.process.send_signal(signal.SIGINT)
     assert job.end() == 130
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_a_signal_while_modules_are_still_imported_ends_the_job_at_once(
-    launch: Callable[..., Launched], tmp_path: Path
+def test_signal_during_preload_ends_the_job_immediately(
+    launch: Callable[..., FakeWorkerJob], tmp_path: Path
 ) -> None:
     (tmp_path / "slow.py").write_text("import time\ntime.sleep(100)\n")
     job = launch(*TWO_AND_A_SPARE, "--preload", "slow", *LONG)
@@ -167,37 +171,37 @@ def test_a_signal_while_modules_are_still_imported_ends_the_job_at_once(
     job.process.send_signal(signal.SIGINT)
     assert job.end(timeout_s=8) == 130
     assert psutil.wait_procs(importing, timeout=10)[1] == []
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_without_a_spare_fresh_workers_are_counted_and_then_waited_for_in_vain(
-    launch: Callable[..., Launched],
+def test_job_without_spares_fails_after_max_restarts_and_the_spare_timeout(
+    launch: Callable[..., FakeWorkerJob],
 ) -> None:
     job = launch("--nproc-per-node", "2", "--max-restarts", "1", "--spare-timeout", "1", *LONG)
     job.until(job.training)
     job.worker(1).kill()
-    job.until(lambda: "incident 1 is over" in job.said)
-    job.worker(2).kill()  # which took the freed slot
+    job.until(lambda: "incident 1 is over" in job.output)
+    job.worker(2).kill()  # the replacement on the freed slot
     assert job.end() == 75
-    assert "waiting for a spare for rank 1: no slot's worker may be started again" in job.said
-    assert "(max restarts 1), giving up after 1 s" in job.said
-    assert "waited 1 s for a spare for rank 1" in job.said and "nothing is left to go on with" in job.said
-    assert_nothing_is_left(job)
+    assert "waiting for a spare for rank 1: no slot's worker may be started again" in job.output
+    assert "(max restarts 1), giving up after 1 s" in job.output
+    assert "waited 1 s for a spare for rank 1" in job.output and "nothing is left to go on with" in job.output
+    assert_cleaned_up(job)
 
 
-def test_the_api_can_stop_the_job(launch: Callable[..., Launched]) -> None:
-    job = launch("--nproc-per-node", "2", *LONG, program=("-c", SHORT_HOURS))
+def test_api_stops_the_job(launch: Callable[..., FakeWorkerJob]) -> None:
+    job = launch("--nproc-per-node", "2", *LONG, program=("-c", FREQUENT_HEADS))
     job.until(job.training)
-    # Meanwhile it tells its ledger's head again and again, for whoever keeps one.
-    job.until(lambda: len(set(TOLD_HEAD.findall(job.said))) > 1)
+    # The ledger head is logged periodically, so that it can be stored externally.
+    job.until(lambda: len(set(LOGGED_HEAD.findall(job.output))) > 1)
     assert job.ask("/api/stop", "POST", '{"hard": true}')[0] == 202
     assert job.end() == 143
-    assert_nothing_is_left(job)
-    heads = [word for head in TOLD_HEAD.findall(job.said) for word in ("--head", head)]
+    assert_cleaned_up(job)
+    heads = [word for head in LOGGED_HEAD.findall(job.output) for word in ("--head", head)]
     assert run(["guarantee", "verify", str(job.run_dir), *heads]) == 0
 
 
-def test_workers_do_not_outlive_a_launcher_that_is_killed(launch: Callable[..., Launched]) -> None:
+def test_workers_exit_when_the_launcher_is_killed(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch(*TWO_AND_A_SPARE, *LONG, "--child")
     job.until(job.training)
     job.process.kill()
@@ -214,49 +218,49 @@ def test_workers_do_not_outlive_a_launcher_that_is_killed(launch: Callable[..., 
     assert json.loads(done.stdout)["state"] == "lost"
 
 
-# ---- what scripts do ------------------------------------------------------------------------------
+# ---- script behavior ------------------------------------------------------------------------------
 
 
-def test_a_script_that_raises_ends_the_job_with_its_code_and_its_traceback_first(
-    launch: Callable[..., Launched],
+def test_script_exception_prints_its_traceback_and_sets_the_exit_code(
+    launch: Callable[..., FakeWorkerJob],
 ) -> None:
     job = launch(*TWO_AND_A_SPARE, str(FAKE), "--steps", "1000", "--raise-at", "5")
     assert job.end() == 17
-    trace, last = job.said.index("ValueError: of the user"), job.said.index("ended with exit code 17")
+    trace, last = job.output.index("ValueError: of the user"), job.output.index("ended with exit code 17")
     assert trace < last
     assert job.incidents() == []
-    assert_nothing_is_left(job)
+    assert_cleaned_up(job)
 
 
-def test_what_is_redirected_stands_in_the_logs_alone(launch: Callable[..., Launched]) -> None:
-    job = launch("--nproc-per-node", "1", "-r", "3", str(FAKE), "--steps", "3", "--chatty")
+def test_redirected_output_goes_only_to_the_logs(launch: Callable[..., FakeWorkerJob]) -> None:
+    job = launch("--nproc-per-node", "1", "-r", "3", str(FAKE), "--steps", "3", "--verbose")
     assert job.end() == 0
     (log,) = (job.run_dir / "logs").glob("worker-0.stdout")
     line = log.read_text().splitlines()[0]
-    assert line and line not in job.said
+    assert line and line not in job.output
 
 
-def test_what_the_library_refuses_is_one_line_and_code_2(launch: Callable[..., Launched]) -> None:
-    job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--refuse", "protect the optimizer too")
+def test_usage_error_prints_one_line_and_exits_with_2(launch: Callable[..., FakeWorkerJob]) -> None:
+    job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--reject", "protect the optimizer too")
     assert job.end() == 2
-    assert "keepstep: error: protect the optimizer too" in job.said
-    assert_nothing_is_left(job)
+    assert "keepstep: error: protect the optimizer too" in job.output
+    assert_cleaned_up(job)
 
 
-def test_a_script_that_never_calls_init_is_told_so(launch: Callable[..., Launched]) -> None:
-    job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--silent")
+def test_script_without_init_gets_a_warning(launch: Callable[..., FakeWorkerJob]) -> None:
+    job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--skip-init")
     assert job.end() == 0
-    assert "runs unprotected" in job.said and "without calling keepstep.init()" in job.said
-    assert_nothing_is_left(job)
+    assert "runs unprotected" in job.output and "without calling keepstep.init()" in job.output
+    assert_cleaned_up(job)
 
 
-def test_output_that_nobody_reads_does_not_stop_the_job(launch: Callable[..., Launched]) -> None:
+def test_unread_stdout_does_not_block_the_job(launch: Callable[..., FakeWorkerJob]) -> None:
     unread, write = os.pipe()
-    job = launch("--nproc-per-node", "1", str(FAKE), "--steps", "40", "--chatty", output=write)
+    job = launch("--nproc-per-node", "1", str(FAKE), "--steps", "40", "--verbose", stdout=write)
     os.close(write)
     try:
         assert job.end() == 0
-        assert_nothing_is_left(job)
+        assert_cleaned_up(job)
     finally:
         os.close(unread)
 
@@ -264,8 +268,8 @@ def test_output_that_nobody_reads_does_not_stop_the_job(launch: Callable[..., La
 # ---- bad input that needs a process -----------------------------------------------------------------
 
 
-def refused(tmp_path: Path, *command: str) -> str:
-    """The one line with which `keepstep run` refuses."""
+def rejection(tmp_path: Path, *command: str) -> str:
+    """Return the one-line error with which `keepstep run` rejects `command`."""
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", "run", *command],
         cwd=tmp_path,
@@ -279,30 +283,34 @@ def refused(tmp_path: Path, *command: str) -> str:
     return done.stderr
 
 
-def test_a_port_in_use_is_one_line(tmp_path: Path) -> None:
+def test_port_in_use_is_a_one_line_error(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        assert f"port {port}" in refused(tmp_path, "--controller-port", str(port), str(FAKE), "--steps", "1")
-        for flag in ("--peer-port", "--metrics-port"):  # the agent's own, beside the controller
-            assert f"{flag}: port {port} on" in refused(tmp_path, flag, str(port), str(FAKE), "--steps", "1")
-    assert not (tmp_path / "keepstep-runs").exists(), "nothing was begun"
+        assert f"port {port}" in rejection(
+            tmp_path, "--controller-port", str(port), str(FAKE), "--steps", "1"
+        )
+        for flag in ("--peer-port", "--metrics-port"):  # ports of the embedded agent
+            assert f"{flag}: port {port} on" in rejection(
+                tmp_path, flag, str(port), str(FAKE), "--steps", "1"
+            )
+    assert not (tmp_path / "keepstep-runs").exists(), "no run directory may be created"
 
 
-def test_what_only_the_launchers_own_agent_finds_out_ends_the_job_at_once(
-    launch: Callable[..., Launched],
+def test_embedded_agent_startup_error_ends_the_job_immediately(
+    launch: Callable[..., FakeWorkerJob],
 ) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = str(free.getsockname()[1])
     job = launch("--peer-port", port, "--metrics-port", port, str(FAKE), "--steps", "1")
-    assert job.end() == 2, job.said
-    assert f"error: --metrics-port {port} on 127.0.0.1 is in use\n" in job.said
-    assert_nothing_is_left(job)
+    assert job.end() == 2, job.output
+    assert f"error: --metrics-port {port} on 127.0.0.1 is in use\n" in job.output
+    assert_cleaned_up(job)
 
 
-def test_a_run_directory_is_used_once(tmp_path: Path, launch: Callable[..., Launched]) -> None:
+def test_run_directory_cannot_be_reused(tmp_path: Path, launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch("--nproc-per-node", "1", str(FAKE), "--steps", "3")
     assert job.end() == 0
-    assert "already holds a run" in refused(tmp_path, "--log-dir", str(job.run_dir), str(FAKE))
+    assert "already holds a run" in rejection(tmp_path, "--log-dir", str(job.run_dir), str(FAKE))

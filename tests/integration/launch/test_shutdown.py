@@ -1,4 +1,4 @@
-"""What the job's exit code says when a rank dies after the last step: training is complete, its own work is not."""
+"""Exit codes when a rank dies after the last step, when training is complete but the script is not."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.jobs import run_job
 
-# After the loop the victim kills itself; the other rank is still busy then, or has left already.
+# The victim kills itself after the loop, while the other rank is still busy or has already exited.
 SCRIPT = """
 import os, signal, sys, time, torch, keepstep
 victim, others_stay_s, own_s = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
@@ -31,11 +31,11 @@ time.sleep(others_stay_s)
 @pytest.mark.parametrize(
     ("victim", "others_stay_s", "own_s"),
     [
-        pytest.param(1, 3.0, 0.0, id="the others are busy"),
-        pytest.param(0, 0.0, 2.0, id="the others have left"),
+        pytest.param(1, 3.0, 0.0, id="peer still running"),
+        pytest.param(0, 0.0, 2.0, id="peer already exited"),
     ],
 )
-def test_a_death_after_the_loop_is_told_and_is_no_success(
+def test_death_after_the_loop_is_reported_and_fails_the_job(
     tmp_path: Path, victim: int, others_stay_s: float, own_s: float
 ) -> None:
     script = tmp_path / "script.py"
@@ -64,9 +64,9 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 seen = {"last": -1}
 run.protect(model=model, optimizer=optimizer, seen=seen)
-def say_phase(work):
+def print_phase(work):
     print(work, "in phase", Page.open(os.environ["KEEPSTEP_PAGE"]).phase.name, flush=True)
-run.on_promote(lambda rank: say_phase("promoted"))
+run.on_promote(lambda rank: print_phase("promoted"))
 for step in run.steps(until=1000):
     with step:
         model(torch.ones(2, 4)).sum().backward()
@@ -79,7 +79,7 @@ def save():
     if not mark.exists():
         mark.touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    say_phase("saving")
+    print_phase("saving")
     try:
         torch.distributed.barrier()  # the other rank would never answer
     except UsageError as error:
@@ -90,14 +90,14 @@ run.finish(save)
 
 
 @pytest.mark.integration
-def test_a_loop_that_is_left_by_break_ends_well_and_what_comes_after_it_is_protected(tmp_path: Path) -> None:
-    """Rank 0 dies in its last work. Its replacement serves no step that the others have not: it does that work."""
+def test_break_ends_the_loop_cleanly_and_finish_is_protected(tmp_path: Path) -> None:
+    """Rank 0 dies in run.finish(). Its replacement runs the callback without running an extra step."""
     script = tmp_path / "script.py"
     script.write_text(EARLY)
     job = run_job(tmp_path / "run", [str(script), str(tmp_path / "mark")], ranks=2, spares=1)
     assert job.status == 0, job.output + job.worker_log()
     assert job.output.count("saved after step 6") == 1
-    # What the agent judges by: in these phases the script may be silent for long, and the others wait for it.
+    # The hang detector relies on these phases: in them a rank may be slow while the others wait.
     assert "promoted in phase BETWEEN" in job.output and "saving in phase ASIDE" in job.output, job.output
     assert job.output.count("refused: barrier in the work of run.finish(): only rank 0 does it") == 1, (
         job.output

@@ -128,15 +128,15 @@ def test_unprotected_failure_restarts_only_with_max_restarts_and_the_id_is_reusa
     assert Path(f"{job.run_dir}.1", "ledger.sqlite").exists()
 
 
-@pytest.mark.parametrize(("read", "harm"), [("early", "kill"), ("late", "kill"), ("early", "migrate")])
-def test_replacement_sees_only_the_lost_ranks_variables(job: Job, read: str, harm: str) -> None:
+@pytest.mark.parametrize(("read", "action"), [("early", "kill"), ("late", "kill"), ("early", "migrate")])
+def test_replacement_sees_only_the_lost_ranks_variables(job: Job, read: str, action: str) -> None:
     job.start(*TWO_AND_A_SPARE, SCRIPT, ".", read, CUDA_VISIBLE_DEVICES="4,5,6")
     job.until_training(2)
     if read == "late":
         job.until(lambda: "spares stay warm" in job.output)
     job.until_spare("warm")
     job.until(lambda: status_of(RunDirectory(job.run_dir))["state"] == "running")
-    if harm == "kill":
+    if action == "kill":
         workers_of(job.run_dir)[0].kill()
     else:
         migrate = [sys.executable, "-m", "keepstep", "migrate", "--run", str(job.run_dir), "--rank", "0"]
@@ -238,7 +238,7 @@ def test_ranks_of_a_stopping_job_unwind_when_a_peer_has_exited(job: Job) -> None
     launcher.terminate()
     assert job.exit_codes() == [143], job.output
     assert [job.read(f"saved-{rank}") for rank in range(3)] == [5, 5, 5]
-    assert job.read("computed-2") == 5, "a rank that waits for nobody must not be interrupted"
+    assert job.read("computed-2") == 5, "a rank that is not blocked on a peer must not be interrupted"
 
 
 def test_id_is_reusable_after_its_launcher_was_killed_but_not_while_it_runs(job: Job) -> None:

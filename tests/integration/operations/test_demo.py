@@ -1,4 +1,4 @@
-"""`keepstep demo` as a newcomer starts it, only shorter; and what is left when a command that starts jobs is stopped."""
+"""A short `keepstep demo`, and cleanup when a command that starts jobs is terminated."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 FEW_STEPS = "20"
 PNG = b"\x89PNG\r\n\x1a\n"
 LIMIT_S = 400
-# By what a process of a job is known: torchrun and Keepstep both set the one for what they start, and the other is what
-# --preload forks workers from, in a session of its own.
+# Markers that identify a job's processes: a variable that torchrun and Keepstep set for workers, and the
+# module of the --preload fork server, which runs in its own session.
 WORKER, FORK_SERVER = "LOCAL_RANK", "keepstep.trainer.forkserver"
 
 
 @pytest.mark.integration
 @pytest.mark.timeout(LIMIT_S + 30)
-def test_the_demo_kills_a_rank_and_proves_that_nothing_was_lost(tmp_path: Path) -> None:
+def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     result = tmp_path / "result.json"
     demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS]
     done = subprocess.run(
@@ -56,15 +56,15 @@ def test_the_demo_kills_a_rank_and_proves_that_nothing_was_lost(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("command", "until"),
     [
-        pytest.param([BENCHMARKS / "recovery.py", "--quick"], FORK_SERVER, id="its first process"),
+        pytest.param([BENCHMARKS / "recovery.py", "--quick"], FORK_SERVER, id="fork server"),
         pytest.param([BENCHMARKS / "overhead.py", "--quick"], WORKER, id="overhead"),
         pytest.param(["-m", "keepstep", "demo", "--steps", FEW_STEPS], WORKER, id="demo, forked"),
     ],
 )
-def test_a_stopped_command_leaves_no_process_of_its_jobs(
+def test_terminated_command_leaves_no_job_processes(
     command: list[str | Path], until: str, tmp_path: Path
 ) -> None:
-    """SIGTERM, as soon as there is one."""
+    """Send SIGTERM as soon as the first job process exists."""
     with subprocess.Popen(
         [sys.executable, *command],
         cwd=tmp_path,
@@ -73,28 +73,28 @@ def test_a_stopped_command_leaves_no_process_of_its_jobs(
             "TMPDIR": str(tmp_path),
             "KEEPSTEP_PRELOAD": "",
             "TEST_NURSERY": "",
-        },  # a real family
+        },  # keep the real process tree
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
     ) as stopped:
-        family: set[psutil.Process] = set()
+        descendants: set[psutil.Process] = set()
         deadline_s = time.monotonic() + 60
         try:
-            while not any(is_known_by(until, process) for process in family):
+            while not any(has_marker(until, process) for process in descendants):
                 assert time.monotonic() < deadline_s, "no process of the first job"
                 time.sleep(0.1)
-                family.update(psutil.Process(stopped.pid).children(recursive=True))
-            family.update(psutil.Process(stopped.pid).children(recursive=True))
+                descendants.update(psutil.Process(stopped.pid).children(recursive=True))
+            descendants.update(psutil.Process(stopped.pid).children(recursive=True))
         finally:
             stopped.send_signal(signal.SIGTERM)
-        _, said = stopped.communicate(timeout=60)
-    assert stopped.returncode == 128 + signal.SIGTERM, said.decode()
-    assert b"Traceback" not in said, said.decode()
-    _, alive = psutil.wait_procs(family, timeout=10)
+        _, output = stopped.communicate(timeout=60)
+    assert stopped.returncode == 128 + signal.SIGTERM, output.decode()
+    assert b"Traceback" not in output, output.decode()
+    _, alive = psutil.wait_procs(descendants, timeout=10)
     assert not alive, f"still there: {[process.cmdline() for process in alive]}"
 
 
-def is_known_by(mark: str, process: psutil.Process) -> bool:
+def has_marker(mark: str, process: psutil.Process) -> bool:
     try:
         return mark in process.environ() or mark in process.cmdline()
     except psutil.Error:

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes the controller and the agent of a real job, and its own tools accept what it reads."""
+"""A real Prometheus scrapes a job's controller and agent, and promtool accepts the metrics."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def until(found: Callable[[], Any], what: str) -> Any:
 
 
 class Prometheus:
-    """Debian's Prometheus on a folder of its own."""
+    """A Prometheus server with its own data directory."""
 
     def __init__(self, folder: Path, targets: dict[str, tuple[int, Path]]) -> None:
         port = free_port()
@@ -82,7 +82,7 @@ class Prometheus:
             self.process = subprocess.Popen(line, stdout=log, stderr=subprocess.STDOUT)
 
     def query(self, expression: str) -> dict[str, float]:
-        """Value by the rank (or else by the instance's job) of each series."""
+        """Return the value of each series by its rank label, or by its job label if it has no rank."""
         answer = json.loads(get(f"{self.url}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"))
         assert answer["status"] == "success", answer
         return {
@@ -100,7 +100,7 @@ def started() -> Iterator[list[subprocess.Popen[bytes]]]:
         process.wait(30)
 
 
-def test_prometheus_reads_controller_and_agent(
+def test_prometheus_scrapes_controller_and_agent(
     tmp_path: Path, started: list[subprocess.Popen[bytes]]
 ) -> None:
     run_dir, controller_port, agent_port = tmp_path / "run", free_port(), free_port()
@@ -131,21 +131,23 @@ def test_prometheus_reads_controller_and_agent(
     assert prometheus.query("keepstep_steps_lost_total") == {"controller": 0.0}
     assert 0 < prometheus.query("keepstep_stall_seconds_total")["controller"] < DEADLINE_S
     until(value('keepstep_spares{readiness="hot"} == 1'), "a new hot spare")
-    ranks = until(value('rate(keepstep_worker_gate_seconds_count{rank!=""}[5s]) > 0'), "gates of both ranks")
+    ranks = until(
+        value('rate(keepstep_worker_gate_seconds_count{rank!=""}[5s]) > 0'), "commit barrier timings"
+    )
     assert set(ranks) <= {"0", "1"}
     step_s = until(
         value(
             'rate(keepstep_worker_step_seconds_sum{rank="0"}[5s]) / '
             'rate(keepstep_worker_step_seconds_count{rank="0"}[5s])'
         ),
-        "a step's time",
+        "the step time",
     )["0"]
-    gate_s = prometheus.query(
+    barrier_s = prometheus.query(
         'keepstep_worker_gate_seconds_sum{rank="0"} / keepstep_worker_gate_seconds_count{rank="0"}'
     )["0"]
-    assert 0 < gate_s < step_s
+    assert 0 < barrier_s < step_s
     assert prometheus.query('keepstep_worker_record_bytes{rank="0"}')["0"] > 1000
-    until(value("rate(keepstep_steps_committed_total[5s]) > 0"), "steps a second")
+    until(value("rate(keepstep_steps_committed_total[5s]) > 0"), "the step rate")
     assert prometheus.query("min(up)") == {"": 1.0}
 
     run = RunDirectory(run_dir).address()
@@ -153,10 +155,10 @@ def test_prometheus_reads_controller_and_agent(
     for port in (controller_port, agent_port):
         url = f"http://127.0.0.1:{port}/metrics"
         for wrong in ("", "no-token-of-this-job"):
-            with pytest.raises(urllib.error.HTTPError) as refused:
+            with pytest.raises(urllib.error.HTTPError) as rejected:
                 get(url, wrong)
-            assert refused.value.code == 401
-            refused.value.close()
+            assert rejected.value.code == 401
+            rejected.value.close()
         assert PROMTOOL is not None
         for token in (run.token, read_token(run.token)):
             checked = subprocess.run(
@@ -170,4 +172,4 @@ def test_prometheus_reads_controller_and_agent(
     gone = re.search(r"alert: KeepstepJobGone\n +expr: (.+)", RULES.read_text())
     assert gone is not None and not prometheus.query(gone[1])
     job.kill()
-    assert until(value(gone[1]), "the alert on its end") == {"controller": 1.0}
+    assert until(value(gone[1]), "the alert on its end") == {"the KeepstepJobGone alert": 1.0}

@@ -1,4 +1,4 @@
-"""What the person on call is given: the guilty rank by name, evidence of every node, a rank's log across its players."""
+"""On-call diagnostics: the rank at fault, files from every node, and a rank's log across its workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.integration.nodes import Cluster, cluster
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 SECRET = "sk-do-not-tell-4711"
-# Rank 1 sleeps once in a function of its own while the others wait in a collective; the last steps wait for "go".
+# Rank 1 hangs once in its own function while rank 0 waits in a collective. The last steps wait for the file
+# "go".
 HUNG = """
 import os, sys, time, pathlib, torch, keepstep
 folder = pathlib.Path(sys.argv[1])
@@ -53,7 +54,7 @@ def keepstep(*arguments: str) -> str:
 
 
 def assert_no_secret(archive: Path, *secrets: str) -> dict[str, bytes]:
-    """The files of a bundle, none of which holds a secret; names and modes are harmless too."""
+    """Assert that a bundle has only regular files with safe names and no secrets, and return its files."""
     files = {}
     with tarfile.open(archive) as tar:
         for entry in tar:
@@ -68,7 +69,7 @@ def assert_no_secret(archive: Path, *secrets: str) -> dict[str, bytes]:
     return files
 
 
-def test_a_hung_rank_is_named_and_its_evidence_comes_from_every_node(
+def test_hung_rank_is_identified_with_diagnostics_from_every_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MY_API_KEY", SECRET)
@@ -93,9 +94,9 @@ def test_a_hung_rank_is_named_and_its_evidence_comes_from_every_node(
             stdout=subprocess.PIPE,
             text=True,
         )
-        heard = tell_the_kernel(f"a test of keepstep: I/O error, {os.getpid()}")
+        kernel_line = write_kernel_log(f"a test of keepstep: I/O error, {os.getpid()}")
         try:
-            look_while_it_lives(job, tmp_path, run, heard)
+            check_running_job(job, tmp_path, run, kernel_line)
             (tmp_path / "go").touch()
             assert job.wait_for_exit() == 0, job.last_output() + job.worker_logs()
             followed = follower.communicate(timeout=60)[0].splitlines()
@@ -104,26 +105,26 @@ def test_a_hung_rank_is_named_and_its_evidence_comes_from_every_node(
     assert follower.returncode == 0
     steps = [line.rpartition(" ")[2] for line in followed if "rank 1 did step" in line]
     assert steps[:49] == [str(number) for number in range(49)], followed  # each once, in order
-    look_when_all_are_gone(job, tmp_path, run)
+    check_finished_job(job, tmp_path, run)
 
 
-def tell_the_kernel(line: str) -> str | None:
-    """A line for its log; None where that may not be written."""
+def write_kernel_log(line: str) -> str | None:
+    """Write a line to the kernel log and return it, or return None if that is not permitted."""
     try:
-        with open("/dev/kmsg", "wb", buffering=0) as ring:
-            ring.write(f"{line}\n".encode())
+        with open("/dev/kmsg", "wb", buffering=0) as kmsg:
+            kmsg.write(f"{line}\n".encode())
     except OSError:
         return None
     return line
 
 
-def look_when_all_are_gone(job: Cluster, folder: Path, run: str) -> None:
-    """At night the job has ended, and its nodes may have been given back: the controller's run directory is enough."""
+def check_finished_job(job: Cluster, folder: Path, run: str) -> None:
+    """Check that the controller's run directory is sufficient after the job has ended and its nodes are gone."""
     for node in job.nodes.values():
         shutil.rmtree(node.folder)
     archive, before = folder / "later.tar.gz", assert_no_secret(folder / "bundle.tar.gz", SECRET, job.token)
-    told = keepstep("incidents", "bundle", "1", "--run", run, "--out", str(archive))
-    assert "node0" in told and "node1" in told and "without" not in told
+    stdout = keepstep("incidents", "bundle", "1", "--run", run, "--out", str(archive))
+    assert "node0" in stdout and "node1" in stdout and "without" not in stdout
     files = assert_no_secret(archive, SECRET, job.token)
     assert set(before) <= set(files)
     assert {name: data for name, data in files.items() if name.endswith(("stacks.txt", ".tail"))} == {
@@ -148,26 +149,30 @@ def look_when_all_are_gone(job: Cluster, folder: Path, run: str) -> None:
     )
 
 
-def look_while_it_lives(job: Cluster, folder: Path, run: str, heard: str | None) -> None:
+def check_running_job(job: Cluster, folder: Path, run: str, kernel_line: str | None) -> None:
     job.wait_until(lambda: job.ledger("incident_closed"), 150, "the incident's end", poll_s=0.2)
     found = [note for note in job.ledger("note") if note["about"] == "evidence"]
     job.wait_until(
-        lambda: found or any(note["about"] == "evidence" for note in job.ledger("note")), 20, "the evidence"
+        lambda: found or any(note["about"] == "evidence" for note in job.ledger("note")),
+        20,
+        "the diagnostics",
     )
-    waiting, hung = job.ledger("generation")[0]["ranks"]  # workers are numbered as their nodes joined
-    # Who stood outside, where, and in which collective the other one waited.
+    waiting, hung = job.ledger("generation")[0][
+        "ranks"
+    ]  # workers are numbered in the order their nodes joined
+    # The incident names the missing rank, its location, and the collective in which the other rank waited.
     shown = keepstep("incidents", "show", "1", "--run", run)
     blame = next(line for line in shown.splitlines() if line.startswith("  blame"))
     assert "rank 1 had not entered all_reduce #" in blame and "of group 0-1, in which rank 0 waited" in blame
     assert "its main thread was in hung.py:" in blame and "in forgotten_lock" in blame
     assert f"rank 0    worker {waiting}    on node0: step 45" in shown and "waited" in shown, shown
-    for node in ("node0", "node1"):  # and where what they saw is written down
+    for node in ("node0", "node1"):  # and the directory with each node's diagnostics
         assert f"{node}: evidence/incident-1/{node}/" in shown, shown
 
-    # The bundle: every node's files, the summary first, no secret anywhere.
+    # The bundle starts with the summary, has every node's files and contains no secrets.
     archive = folder / "bundle.tar.gz"
-    told = keepstep("incidents", "bundle", "1", "--run", run, "--out", str(archive))
-    assert "node0" in told and "node1" in told and "without" not in told
+    stdout = keepstep("incidents", "bundle", "1", "--run", run, "--out", str(archive))
+    assert "node0" in stdout and "node1" in stdout and "without" not in stdout
     files = assert_no_secret(archive, SECRET, job.token)
     assert (
         next(iter(files)) == "incident-1/README.txt"
@@ -175,32 +180,36 @@ def look_while_it_lives(job: Cluster, folder: Path, run: str, heard: str | None)
     )
     waited = files[f"incident-1/node0/worker-{waiting}/stacks.txt"].decode()
     assert "hung.py" in waited and "forgotten_lock" not in waited
-    guilty = next(
+    hung_stacks = next(
         name
         for name in files
         if name.startswith(f"incident-1/node1/worker-{hung}-") and name.endswith("stacks.txt")
     )
-    assert b"forgotten_lock" in files[guilty]
-    assert b"71 C" in files[guilty.replace("stacks", "devices")]
+    assert b"forgotten_lock" in files[hung_stacks]
+    assert b"71 C" in files[hung_stacks.replace("stacks", "devices")]
     groups = json.loads(files[f"incident-1/node0/worker-{waiting}/collectives.json"])
     assert groups[0]["group"] == "0-1" and groups[0]["calls"][-1]["state"] != "ended"
     assert {"incident-1/node1/node.json", "incident-1/node1/host.json", "incident-1/node1/kernel.txt"} <= set(
         files
     )
-    own = json.loads(files[guilty.replace("stacks.txt", "collectives.json")])  # taken before it was killed
+    own = json.loads(
+        files[hung_stacks.replace("stacks.txt", "collectives.json")]
+    )  # taken before it was killed
     assert own[0]["group"] == "0-1" and own[0]["calls"][-1]["sequence"] < groups[0]["calls"][-1]["sequence"]
     counted = json.loads(files[f"incident-1/node0/worker-{waiting}/counters.json"])
     assert (counted["rank"], counted["step"], counted["generation"]) == (0, 45, 0) and counted[
         "waited_s"
     ] > 0.3
     assert b"rank 0 did step 44" in files[f"incident-1/node0/worker-{waiting}/stdout.tail"]
-    if heard is not None:
-        assert heard in files["incident-1/node1/kernel.txt"].decode()
-        assert any(line.startswith("      kernel: ") and line.endswith(heard) for line in shown.splitlines())
+    if kernel_line is not None:
+        assert kernel_line in files["incident-1/node1/kernel.txt"].decode()
+        assert any(
+            line.startswith("      kernel: ") and line.endswith(kernel_line) for line in shown.splitlines()
+        )
     assert b"71 C" in files["incident-1/node1/devices.txt"]
     assert b"about to hang, key ***" in files[f"incident-1/node1/worker-{hung}/stdout.tail"]
 
-    # Rank 1's log: node1's worker until it lost the rank, then the spare's, with a line between them.
+    # Rank 1's log has node1's worker, a separator line, and then the replacement.
     lines = keepstep("logs", "--rank", "1", "--run", run).splitlines()
     before = next(n for n, line in enumerate(lines) if "rank 1 did step 44" in line)
     change = next(n for n, line in enumerate(lines) if "on spare0 plays rank 1 from generation 1 on" in line)
@@ -216,7 +225,7 @@ def look_while_it_lives(job: Cluster, folder: Path, run: str, heard: str | None)
     assert status["incident"]["blame"]["ranks"] == [1]
 
 
-def test_a_stopped_rank_is_named_and_a_crash_leaves_the_survivors_counts(tmp_path: Path) -> None:
+def test_stopped_and_crashed_ranks_are_identified_with_survivor_diagnostics(tmp_path: Path) -> None:
     arguments = ["--parallel", "ddp", "--until", "24", "--symmetric"]
     faults = ["rank=1,step=7,at=backward,kind=stop", "rank=2,step=14,at=backward"]
     job = run_job(tmp_path / "run", arguments, ranks=3, spares=2, faults=faults)
@@ -226,14 +235,16 @@ def test_a_stopped_rank_is_named_and_a_crash_leaves_the_survivors_counts(tmp_pat
         key=lambda note: note["incident"],
     )
     assert stopped["blame"]["ranks"] == [1] and "its process was stopped" in stopped["blame"]["text"]
-    waited = {stand["rank"]: stand for stand in stopped["stands"] if stand["waited_s"] > 0.3}
+    waited = {snapshot["rank"]: snapshot for snapshot in stopped["stands"] if snapshot["waited_s"] > 0.3}
     assert {0, 2} <= set(waited) and all(waited[rank]["stacks_from"] == "faulthandler" for rank in (0, 2))
     assert "incident 1: rank 1 had not entered" in job.output
     assert crashed["blame"]["ranks"] == [2]
-    dead = next(stand for stand in crashed["stands"] if stand["rank"] == 2)
+    dead = next(snapshot for snapshot in crashed["stands"] if snapshot["rank"] == 2)
     assert dead["alive"] is False and dead["ended"] == "SIGKILL"
     (node,) = crashed["nodes"]
-    assert node["workers"] == [f"evidence/worker-{dead['worker']}-1"], "and not that of the incident before"
+    assert node["workers"] == [f"evidence/worker-{dead['worker']}-1"], (
+        "must exclude the previous incident's worker"
+    )
     report = json.loads(keepstep("guarantee", "report", str(job.run_dir), "--json"))
     total, counted = report["total"], report["incidents"]
     assert (total["failures"], total["resolved"], total["rate_of_supported"]) == (2, 2, 1)

@@ -1,4 +1,4 @@
-"""What the kernel's log says moves a rank of a real job by the policy; the ledger says why, and the losses stay the same."""
+"""The health policy migrates ranks of a real job, records the reason in the ledger and preserves the losses."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from keepstep.client.job import ask, request
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from tests.integration.jobs import DDP, HOT, reference
-from tests.integration.nodes import Cluster, assert_ended_well, cluster, permit
-from tests.integration.recovery.test_migration import HELD, moving
+from tests.integration.nodes import Cluster, assert_matches_baseline, cluster, permit
+from tests.integration.paused_job import HELD, paused_job
 from tests.unit.monitor.sources import test_nvml
 
-library = test_nvml.library  # a libnvidia-ml.so.1 of our own
+library = test_nvml.library  # fixture that builds a fake libnvidia-ml.so.1
 HOT_GPU = test_nvml.WELL | {"temperature": 91}
 POLICY = """
-[[rule]]  # as the built-in one, but for the time that it must last
+[[rule]]  # the built-in rule with a shorter window
 name = "temperature"
 kind = "temperature"
 over_limit = true
@@ -33,7 +33,7 @@ quarantine = "slot"
 
 
 class Gpus:
-    """Two GPUs on each node, as its file `gpus` says, and its kernel's log: its agent reads both."""
+    """Two fake GPUs per node. Each agent reads their state from the file `gpus`, and a fake kernel log."""
 
     def __init__(self, folder: Path, nodes: tuple[str, ...]) -> None:
         self.folder = folder
@@ -41,16 +41,16 @@ class Gpus:
             (folder / "devices" / bus).mkdir(parents=True)
         self.settings = folder / "keepstep.toml"
         self.settings.write_text(
-            f'[sources.kernel]\nfile = "kern.log"\ngpus = "{folder}/devices"\n'  # each in its agent's own folder
+            f'[sources.kernel]\nfile = "kern.log"\ngpus = "{folder}/devices"\n'  # relative to each agent's working directory
         )
         for node in nodes:
             (folder / node).mkdir()
-            self.are(node, test_nvml.WELL, test_nvml.WELL)
+            self.set_state(node, test_nvml.WELL, test_nvml.WELL)
             (folder / node / "kern.log").write_text(
                 "[1.0] NVRM: Xid (PCI:0000:3b:00): 79, pid=7, of an earlier day\n"
             )
 
-    def are(self, node: str, *gpus: dict[str, int]) -> None:
+    def set_state(self, node: str, *gpus: dict[str, int]) -> None:
         lines = [f"gpus {len(gpus)}"]
         lines += [f"{gpu}.{name} {value}" for gpu, state in enumerate(gpus) for name, value in state.items()]
         draft = self.folder / node / "gpus.draft"
@@ -58,37 +58,39 @@ class Gpus:
         draft.rename(self.folder / node / "gpus")
 
     def xid(self, node: str, bus: str, code: int) -> None:
-        """A line that comes in two pieces, after another that is nobody's affair."""
+        """Append an unrelated line, then an Xid line in two writes."""
         with (self.folder / node / "kern.log").open("a") as file:
             file.write(f"[12.3] usb 1-1: new device\n[12.4] NVRM: Xid (PCI:{bus}): {code}, pid=7, a ")
             file.flush()
             file.write("test\n")
 
 
-def go_on_until(job: Cluster, folder: Path, reached: Callable[[], bool], what: str) -> None:
-    """Training goes on meanwhile, no faster than a slow machine can follow."""
+def train_until(job: Cluster, folder: Path, reached: Callable[[], bool], what: str) -> None:
+    """Permit steps until `reached` is true, at a pace that a slow machine can follow."""
     step = min(job.step_of(rank) for rank in range(job.ranks)) + 1
 
-    def there() -> bool:
+    def advance() -> bool:
         nonlocal step
         step += 1
         permit(folder, step)
         return reached()
 
-    job.wait_until(there, 60.0, what, poll_s=0.15)
+    job.wait_until(advance, 60.0, what, poll_s=0.15)
 
 
 @pytest.mark.timeout(240)
-def test_sick_gpus_lose_their_ranks_each_in_its_way_and_no_step(
+def test_faulty_gpus_trigger_their_policy_actions_without_losing_steps(
     references: Path,
     tmp_path: Path,
     library: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One grows hot and dies later, one falls off the bus, one has an error in its memory; a fourth's script has a bug."""
+    """One GPU overheats and later disappears, one falls off the bus, and one has an application Xid and a
+    memory error.
+    """
     arguments = (*DDP, *HOT, "--step-s", "0.02")
-    undisturbed = reference(references, arguments, 4)
+    baseline = reference(references, arguments, 4)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # agents ignore faults of hidden GPUs
     gpus = Gpus(tmp_path, ("node0", "node1"))
     (tmp_path / "policy.toml").write_text(POLICY)
@@ -106,21 +108,21 @@ def test_sick_gpus_lose_their_ranks_each_in_its_way_and_no_step(
         agent_options=("--sources", "kernel,nvml"),
     ) as job:
         job.wait_for_step(5)
-        gpus.are("node0", test_nvml.WELL, HOT_GPU)
+        gpus.set_state("node0", test_nvml.WELL, HOT_GPU)
         job.wait_for_spares(["hot"] * 4)
         gpus.xid("node0", "0000:1a:00", 13)
         job.wait_until(lambda: job.status()["moves"], 60.0, "the policy's move")
-        go_on_until(job, tmp_path, lambda: on_spare0(job) == {1}, "rank 1 to be elsewhere")
-        go_on_until(job, tmp_path, lambda: 1 not in job.nodes["node0"].workers(), "its worker to have ended")
-        gpus.are("node0", test_nvml.WELL, {"lost": 1})  # nobody's rank is there any more
+        train_until(job, tmp_path, lambda: on_spare0(job) == {1}, "rank 1 to move")
+        train_until(job, tmp_path, lambda: 1 not in job.nodes["node0"].workers(), "its worker to have ended")
+        gpus.set_state("node0", test_nvml.WELL, {"lost": 1})  # no rank uses this GPU any more
 
         gpus.xid("node1", "0000:3b:00", 79)
-        go_on_until(job, tmp_path, lambda: on_spare0(job) == {1, 2, 3}, "ranks 2 and 3 to be elsewhere")
+        train_until(job, tmp_path, lambda: on_spare0(job) == {1, 2, 3}, "ranks 2 and 3 to move")
         gpus.xid("node0", "0000:1a:00", 94)
-        go_on_until(job, tmp_path, lambda: on_spare0(job) == {0, 1, 2, 3}, "rank 0 to be elsewhere")
-        job.wait_until(lambda: "device-vanished" in decisions(job), 30.0, "the word on the dead GPU")
+        train_until(job, tmp_path, lambda: on_spare0(job) == {0, 1, 2, 3}, "rank 0 to move")
+        job.wait_until(lambda: "device-vanished" in decisions(job), 30.0, "the decision on the lost GPU")
         permit(tmp_path, 1000)
-        assert_ended_well(job, undisturbed, incidents=None)
+        assert_matches_baseline(job, baseline, incidents=None)
         decided, incidents = decisions(job), job.ledger("incident_closed")
     assert decided == {
         "temperature": ("migrate", [1], "slot"),
@@ -132,11 +134,11 @@ def test_sick_gpus_lose_their_ranks_each_in_its_way_and_no_step(
     assert (incidents[0]["resolution"], incidents[0]["victims"]) == ("moved", [])
     assert incidents[0]["steps_recomputed"] == 0
     assert "temperature 91 (limit 87) on gpu1 of node0, seen by nvml" in incidents[0]["reason"]
-    # The lost GPU's neighbour, rank 2, moved while it lived, perhaps within the incident of rank 3.
+    # Rank 2, on the lost GPU's node, was migrated alive, possibly within rank 3's incident.
     lost = [(victim["rank"], victim["reason"]) for incident in incidents for victim in incident["victims"]]
     assert [rank for rank, _ in lost] == [3, 0], lost
     assert "xid 79 on gpu1 of node1, seen by kernel: NVRM: Xid (PCI:0000:3b:00): 79" in lost[0][1]
-    # The guarantee counts each of them, as the hardware's, with what the machine had said.
+    # The guarantee report counts each incident as a hardware failure and cites the health signal.
     capsys.readouterr()
     assert run(["guarantee", "report", str(job.run.path), "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
@@ -152,30 +154,30 @@ def on_spare0(job: Cluster) -> set[int]:
 
 
 def decisions(job: Cluster) -> dict[str, tuple[str, list[int], str]]:
-    """What the policy did by each rule, to which ranks, and what is not used again."""
+    """Return the action, the affected ranks and the quarantine scope for each rule that fired."""
     notes = [note for note in job.ledger("note") if note["about"] == "policy"]
     return {note["rule"]: (note["did"], sorted(note["ranks"]), note["keep_out"]) for note in notes}
 
 
 @pytest.mark.timeout(120)
-def test_a_slow_machine_is_left_and_slow_data_is_not_run_away_from_twice(tmp_path: Path) -> None:
+def test_straggler_is_migrated_once_and_only_alerts_if_it_stays_slow(tmp_path: Path) -> None:
     policy = tmp_path / "policy.toml"
     policy.write_text(
         '[[rule]]\nname = "slow-rank"\naction = "migrate"\nsource = "straggler"\nkind = "slow_rank"\n'
-        'severity = "warn"\nabove = 1.06\nquarantine = "slot"\ncure_s = 3600.0\n'  # as built in, but at once
+        'severity = "warn"\nabove = 1.06\nquarantine = "slot"\ncure_s = 3600.0\n'  # the built-in rule without its delay
     )
     small = ("--parallel", "ddp", "--width", "8", "--depth", "1", "--samples", "400000", *HOT)
     slow = ("--step-s", "0.15", "--slow", "slot1", "rank2")
-    with moving(tmp_path, (*small, *slow), ranks=4, spares=2, options=("--policy", str(policy))) as job:
+    with paused_job(tmp_path, (*small, *slow), ranks=4, spares=2, options=("--policy", str(policy))) as job:
         job.ready("hot", 2)
-        job.free()
+        job.resume()
         address = RunDirectory(job.run_dir).address()
 
         def seen(_: object) -> bool:
             node = ask(address, "/api/health")["nodes"]["node0"]
-            there = [r for r in node["readings"] if r["kind"] == "slow_rank" and r["slot"] > 3]
-            cured = any(r["device"] == "rank1" and r["value"] < 1.06 for r in there)
-            return cured and any("is no better" in slot["verdict"] for slot in node["slots"].values())
+            advance = [r for r in node["readings"] if r["kind"] == "slow_rank" and r["slot"] > 3]
+            recovered = any(r["device"] == "rank1" and r["value"] < 1.06 for r in advance)
+            return recovered and any("is no better" in slot["verdict"] for slot in node["slots"].values())
 
         job.wait_for(seen, "rank 1 as fast as the others, rank 2 as slow as before")
         job.process.send_signal(signal.SIGTERM)
@@ -190,11 +192,11 @@ def test_a_slow_machine_is_left_and_slow_data_is_not_run_away_from_twice(tmp_pat
 
 
 @pytest.mark.timeout(120)
-def test_a_dry_run_writes_down_what_it_would_do_and_moves_nothing(tmp_path: Path) -> None:
+def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
     policy = tmp_path / "policy.toml"
     policy.write_text("dry_run = true\n")
     arguments = ("--parallel", "ddp", "--samples", "400", "--until", "12")
-    with moving(tmp_path, arguments, ranks=2, spares=0, options=("--policy", str(policy))) as job:
+    with paused_job(tmp_path, arguments, ranks=2, spares=0, options=("--policy", str(policy))) as job:
         job.wait_for(lambda s: s["step"] >= HELD, "training")
         xid = {"node": "node0", "slot": 1, "source": "kernel", "kind": "xid", "severity": "critical"}
         for wrong, text in (
@@ -205,15 +207,16 @@ def test_a_dry_run_writes_down_what_it_would_do_and_moves_nothing(tmp_path: Path
                 request(RunDirectory(job.run_dir), "/api/signals", wrong)
         job.ask("signals", **xid, code=94)
         address = RunDirectory(job.run_dir).address()
-        word = "would rebuild rank 1 (xid-suspect)"
+        expected = "would rebuild rank 1 (xid-suspect)"
         job.wait_for(
-            lambda s: ask(address, "/api/health")["nodes"]["node0"]["slots"]["1"]["verdict"] == word, word
+            lambda s: ask(address, "/api/health")["nodes"]["node0"]["slots"]["1"]["verdict"] == expected,
+            expected,
         )
         words = ("--node", "node0", "--gpu", "0", "--kind", "my-check", "--severity", "critical")
-        job.told("health", "report", *words, "--detail", "fan 2 stands still")
-        shown = " ".join(job.told("health").split())
-        assert "report my-check gpu0: fan 2 stands still" in shown and word in shown
-        job.free()
+        job.cli("health", "report", *words, "--detail", "fan 2 has stopped")
+        shown = " ".join(job.cli("health").split())
+        assert "report my-check gpu0: fan 2 has stopped" in shown and expected in shown
+        job.resume()
         ended = job.finish()
     assert ended.status == 0
     decided = [note for note in ended.ledger("note") if note["about"] == "policy"]

@@ -1,4 +1,4 @@
-"""`keepstep prove` on real jobs: a script that repeats itself, one that does not, one that forgets its state."""
+"""`keepstep prove` on real scripts: deterministic, nondeterministic, and with unregistered state."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from tests.unit.tools.prove_records import read_record
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "train.py"
 PROOF_TIMEOUT_S = 280.0
-ONE_RANK = ("--ranks", "1", "--spares", "0")  # where nobody has to take over
+ONE_RANK = ("--ranks", "1", "--spares", "0")  # for tests that need no replacement
 
-# What it trains depends on a flag: on an unseeded generator, or on a number that nobody protects.
+# Flags make the training depend on an unseeded generator or on an unregistered counter.
 SMALL = """
 import sys
 import torch
@@ -52,7 +52,7 @@ for step in run.steps(until=8):
 
 
 def prove(*arguments: str, cwd: Path | None = None) -> tuple[int, dict[str, Any], str]:
-    """Exit code, the JSON, and what was said meanwhile."""
+    """Run `keepstep prove` and return its exit code, parsed JSON and stderr."""
     ended = subprocess.run(
         [sys.executable, "-m", "keepstep", "prove", "--json", *arguments],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
@@ -75,17 +75,17 @@ def small(tmp_path: Path) -> str:
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_a_script_that_repeats_itself_is_proven_identical(tmp_path: Path) -> None:
-    code, told, said = prove(
+def test_deterministic_script_is_proven_identical(tmp_path: Path) -> None:
+    code, result, output = prove(
         *("--ranks", "2", "--kill", "rank=1,step=4,at=after_gate", "--stop", "rank=0,step=9,at=backward"),
         *("--keep", str(tmp_path / "kept"), "-m", f"scripts.{SCRIPT.stem}", "--until", "12", "--symmetric"),
         cwd=SCRIPT.parents[1],
     )
-    assert (code, told["deterministic"], told["identical"]) == (0, True, True), said
-    assert told["first_difference"] is None and told["steps"] == 12
-    assert [fault["struck"] for fault in told["faults"]] == [True, True]
-    assert len(told["incidents"]) == 2 and told["committed_steps_lost"] == 0
-    assert "Identical: 12 steps on 2 ranks" in said
+    assert (code, result["deterministic"], result["identical"]) == (0, True, True), output
+    assert result["first_difference"] is None and result["steps"] == 12
+    assert [fault["struck"] for fault in result["faults"]] == [True, True]
+    assert len(result["incidents"]) == 2 and result["committed_steps_lost"] == 0
+    assert "Identical: 12 steps on 2 ranks" in output
     assert {"undisturbed-1", "undisturbed-2", "with-faults"} <= {
         p.name for p in (tmp_path / "kept").iterdir()
     }
@@ -93,30 +93,30 @@ def test_a_script_that_repeats_itself_is_proven_identical(tmp_path: Path) -> Non
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_a_script_that_does_not_repeat_itself_is_told_so_first(small: str, tmp_path: Path) -> None:
+def test_nondeterministic_script_is_reported_before_any_fault(small: str, tmp_path: Path) -> None:
     kept = tmp_path / "kept"
-    code, told, said = prove(*ONE_RANK, "--kill", "rank=0,step=4", "--keep", str(kept), small, "unseeded")
-    assert (code, told["deterministic"], told["identical"]) == (3, False, None), said
-    assert told["first_difference"]["step"] == 0 and told["first_difference"]["name"] == "loss"
-    assert "torch.manual_seed" in told["usual_cause"] and not (kept / "with-faults").exists()
+    code, result, output = prove(*ONE_RANK, "--kill", "rank=0,step=4", "--keep", str(kept), small, "unseeded")
+    assert (code, result["deterministic"], result["identical"]) == (3, False, None), output
+    assert result["first_difference"]["step"] == 0 and result["first_difference"]["name"] == "loss"
+    assert "torch.manual_seed" in result["usual_cause"] and not (kept / "with-faults").exists()
 
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_state_that_the_script_never_protected_is_found(small: str, tmp_path: Path) -> None:
-    """The replacement starts to count anew, and the rank that serves the step again counts it twice."""
+def test_unregistered_state_is_detected(small: str, tmp_path: Path) -> None:
+    """The replacement's counter restarts at zero, and the survivor counts the retried step twice."""
     kept = tmp_path / "kept"
-    code, told, said = prove("--kill", "rank=1,step=4,at=gate", "--keep", str(kept), small, "forgetful")
-    assert (code, told["deterministic"], told["identical"]) == (1, True, False), said
-    assert (told["first_difference"]["name"], told["first_difference"]["step"]) == ("loss", 4)
-    assert "Not identical: the first difference is the reported value 'loss'" in said
-    assert [suspect["name"] for suspect in told["suspects"]] == ["forgotten"]
-    assert "suspect: `forgotten`" in said
-    # The same runs of a script that reports nothing: the state itself says so, of the same step.
-    calm, harmed = (
+    code, result, output = prove("--kill", "rank=1,step=4,at=gate", "--keep", str(kept), small, "forgetful")
+    assert (code, result["deterministic"], result["identical"]) == (1, True, False), output
+    assert (result["first_difference"]["name"], result["first_difference"]["step"]) == ("loss", 4)
+    assert "Not identical: the first difference is the reported value 'loss'" in output
+    assert [suspect["name"] for suspect in result["suspects"]] == ["forgotten"]
+    assert "suspect: `forgotten`" in output
+    # Without reported values, the state fingerprints reveal the difference at the same step.
+    baseline, faulted = (
         read_record(kept / name, ignored=frozenset({"loss"})) for name in ("undisturbed-1", "with-faults")
     )
-    found = first_difference(calm, harmed, deaths(told["incidents"]))
+    found = first_difference(baseline, faulted, deaths(result["incidents"]))
     assert found is not None and found.expected != found.found
     assert (found.what, found.name, found.rank, found.step) == ("tensor", "model.weight", 0, 4)
 
@@ -134,16 +134,18 @@ def test_restart_from_the_first_step_is_not_a_success(small: str, tmp_path: Path
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_a_fault_beyond_the_end_proves_nothing(small: str, tmp_path: Path) -> None:
-    code, told, said = prove(*ONE_RANK, "--kill", "rank=0,step=100", "--keep", str(tmp_path / "kept"), small)
-    assert (code, told["deterministic"], told["identical"]) == (4, True, None), said
-    assert "the script has 8 steps, the last is step 7" in said
+def test_fault_after_the_last_step_is_inconclusive(small: str, tmp_path: Path) -> None:
+    code, result, output = prove(
+        *ONE_RANK, "--kill", "rank=0,step=100", "--keep", str(tmp_path / "kept"), small
+    )
+    assert (code, result["deterministic"], result["identical"]) == (4, True, None), output
+    assert "the script has 8 steps, the last is step 7" in output
 
 
 @pytest.mark.integration
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_ended_by_a_signal_it_leaves_no_process_and_no_folder(
+def test_signal_leaves_no_processes_or_temporary_files(
     number: signal.Signals, small: str, tmp_path: Path
 ) -> None:
     folder = tmp_path / "tmp"
@@ -155,19 +157,19 @@ def test_ended_by_a_signal_it_leaves_no_process_and_no_folder(
     )
     assert proof.stderr is not None
     try:
-        said = b""
+        output = b""
         deadline = time.monotonic() + 90
-        while b"generation 0" not in said:
-            assert time.monotonic() < deadline, said
+        while b"generation 0" not in output:
+            assert time.monotonic() < deadline, output
             if select.select([proof.stderr], [], [], 1.0)[0]:
-                said += os.read(proof.stderr.fileno(), 4096)
-        family = psutil.Process(proof.pid).children(recursive=True)
-        assert family and list(folder.iterdir())
+                output += os.read(proof.stderr.fileno(), 4096)
+        descendants = psutil.Process(proof.pid).children(recursive=True)
+        assert descendants and list(folder.iterdir())
         proof.send_signal(number)
         assert proof.wait(60) == 128 + number
     finally:
         proof.kill()
         proof.wait()
         proof.stderr.close()
-    _, alive = psutil.wait_procs(family, timeout=30)
+    _, alive = psutil.wait_procs(descendants, timeout=30)
     assert alive == [] and list(folder.iterdir()) == []

@@ -1,4 +1,4 @@
-"""`keepstep replicas` of real jobs: running, ended, and of scripts that are only tried."""
+"""`keepstep replicas` on real jobs and on trial runs of scripts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ pathlib.Path(__file__).with_name("the-end").write_text("was reached")
 
 
 def replicas(*arguments: str, expect: int = 0) -> Any:
-    """What the command prints, as JSON; with `expect`, what it complains of."""
+    """Return the command's parsed JSON, or its stderr if `expect` is a non-zero exit code."""
     command = [sys.executable, "-m", "keepstep", "replicas", *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=200, env=environment(), check=False
@@ -46,14 +46,14 @@ def replicas(*arguments: str, expect: int = 0) -> Any:
     return done.stderr if expect else json.loads(done.stdout)
 
 
-def line_without_twin(shown: str, name: str) -> str:
-    """What the tables for people say of a tensor that has no twin."""
-    _, _, alone = shown.partition("without a twin")
-    [line] = [line for line in map(str.strip, alone.splitlines()) if line.endswith(f" {name}")]
+def unreplicated_row(shown: str, name: str) -> str:
+    """Return the row of the human-readable table for a tensor that has no replica."""
+    _, _, table_text = shown.partition("without a twin")
+    [line] = [line for line in map(str.strip, table_text.splitlines()) if line.endswith(f" {name}")]
     return line
 
 
-def test_a_job_says_its_replicas_at_its_start_and_after_a_recovery_and_its_ledger_knows_them(
+def test_replicas_are_logged_at_start_and_after_recovery_and_stored_in_the_ledger(
     tmp_path: Path,
 ) -> None:
     arguments = ("--parallel", "ddp", "--norm", "--until", "14", "--symmetric", "--step-s", "0.05")
@@ -72,11 +72,13 @@ def test_a_job_says_its_replicas_at_its_start_and_after_a_recovery_and_its_ledge
     shown = keepstep("replicas", str(tmp_path / "run"))
     assert shown.startswith(table["line"]) and "by shard, in generation 1" in shown
     for row in table["alone"]:
-        line = line_without_twin(shown, row["name"])
-        assert line.startswith(size(row["bytes"])) and "records" in line, "its size, and who keeps it"
+        line = unreplicated_row(shown, row["name"])
+        assert line.startswith(size(row["bytes"])) and "records" in line, (
+            "the row must show the size and the backup"
+        )
 
 
-def test_hsdp_tried_as_on_two_nodes_has_two_verified_copies_of_each_of_two_shards() -> None:
+def test_hsdp_trial_on_two_nodes_has_two_verified_copies_per_shard() -> None:
     table = replicas(
         *("--json", "--ranks", "4", "--nodes", "2"), str(SCRIPT), *("--parallel", "hsdp", "--until", "500")
     )
@@ -87,7 +89,7 @@ def test_hsdp_tried_as_on_two_nodes_has_two_verified_copies_of_each_of_two_shard
     assert "every shard has 2 live copies on 2 nodes" in table["line"]
 
 
-def test_plain_fsdp_has_no_twin_and_a_trial_carries_out_nothing_behind_the_second_update(
+def test_fsdp_trial_has_no_replicas_and_stops_after_the_second_update(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = tmp_path / "script.py"
@@ -103,14 +105,14 @@ def test_plain_fsdp_has_no_twin_and_a_trial_carries_out_nothing_behind_the_secon
     assert named["optimizer/model.0.weight/exp_avg"] == 64 * 64 * 4 // 2
     monkeypatch.setenv("COLUMNS", "200")
     show(table)
-    line = line_without_twin(capsys.readouterr().out, "model.0.weight")
+    line = unreplicated_row(capsys.readouterr().out, "model.0.weight")
     assert line.split() == ["8.19", "kB", "2", "nobody", "parameters", "model.0.weight"]
     assert not (tmp_path / "the-end").exists()
-    complaint = replicas("--ranks", "1", str(script), "1", expect=2)
-    assert "ended before its second update" in complaint
+    error = replicas("--ranks", "1", str(script), "1", expect=2)
+    assert "ended before its second update" in error
 
 
-def test_a_command_line_that_means_nothing_is_one_line(tmp_path: Path) -> None:
+def test_invalid_arguments_are_usage_errors(tmp_path: Path) -> None:
     assert "no script given" in replicas("--ranks", "2", expect=2)
     assert "spread evenly" in replicas("--ranks", "3", "--nodes", "2", "x.py", expect=2)
     assert "--ranks" in replicas("run", "x", expect=2)

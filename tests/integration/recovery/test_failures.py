@@ -1,6 +1,6 @@
-"""A rank dies at every moment of a step, for DDP and HSDP: the run equals the undisturbed one bit for bit.
+"""DDP and HSDP jobs stay bit-identical to their baseline when ranks die at any point of a step.
 
-Each class is one job that is harmed many times, and each of its tests judges one harm.
+Each class runs one job through many fault scenarios, and each test checks one scenario.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import pytest
 
 from keepstep.tools.local_job import LaunchedJob
 from keepstep.wire.shared_memory import Page, Phase
-from tests.integration.fault_injection import Harm, Story, harmed_job
-from tests.integration.jobs import DDP, HSDP, Job, ending
+from tests.integration.fault_injection import JobResult, Scenario, run_scenarios
+from tests.integration.jobs import DDP, HSDP, Job, with_steps
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -48,8 +48,11 @@ def kill_a_loader_worker(job: LaunchedJob) -> None:
     loader.kill()
 
 
-def tools_that_hold_suspects(folder: Path) -> Path:
-    """An agent ends a suspect once its devices are read: here that lasts as long as there is a file `hold`, 2 s at most."""
+def blocking_nvidia_smi(folder: Path) -> Path:
+    """Create a fake nvidia-smi that blocks while the file `hold` exists.
+
+    An agent kills a suspect worker after querying its devices, so this delays the kill by up to 2 s.
+    """
     tools = folder / "tools"
     tools.mkdir()
     (tools / "nvidia-smi").write_text(f"#!/bin/sh\nwhile [ -e '{folder}/hold' ]; do sleep 0.02; done\n")
@@ -58,8 +61,8 @@ def tools_that_hold_suspects(folder: Path) -> Path:
 
 
 def wake_when_replaced(job: LaunchedJob) -> None:
-    """Continue whom the coming burst stops, once the others have gone on without it: its agent is about to end it."""
-    hold = job.run_dir.with_name("hold")  # until it has ended itself
+    """Resume the worker that the next burst stops, after it is replaced but before its agent kills it."""
+    hold = job.run_dir.with_name("hold")  # delays the kill until the worker has exited by itself
     hold.touch()
     workers = {number: psutil.Process(pid) for number, pid in job.workers().items()}
     ended = Job(0, "", job.run_dir)
@@ -70,14 +73,14 @@ def wake_when_replaced(job: LaunchedJob) -> None:
     own = other.generation
 
     def is_replaced() -> bool:
-        # Until another rank has heard of it, all of them are still one generation, and may finish a step together.
-        heard = other.phase is Phase.WAITING or other.generation != own
-        return heard and len(ended.ledger("generation")) > before
+        # Until another rank learns of the new generation, the old one could still complete a step.
+        notified = other.phase is Phase.WAITING or other.generation != own
+        return notified and len(ended.ledger("generation")) > before
 
     def wake() -> None:
         while not is_replaced() and job.exit_code is None:
             time.sleep(0.005)
-        for worker in workers.values():  # who was not stopped does not notice
+        for worker in workers.values():  # SIGCONT has no effect on running workers
             with contextlib.suppress(psutil.Error):
                 was_stopped = worker.status() == psutil.STATUS_STOPPED
                 worker.resume()
@@ -89,14 +92,14 @@ def wake_when_replaced(job: LaunchedJob) -> None:
     threading.Thread(target=wake, daemon=True).start()
 
 
-BESIDE = {"a parked spare": kill_a_spare, "a loader's worker": kill_a_loader_worker}
-PASSED_BY_SOME = "rank 0 after the gate, which some did not see pass"
+NON_RANK_KILLS = {"idle spare": kill_a_spare, "loader worker": kill_a_loader_worker}
+MISSED_BARRIER = "rank 0 after a commit barrier that another rank missed"
 
 
 # ---- one death at a time -----------------------------------------------------------------------------
 
 
-def moments(epoch: int) -> list[Harm]:
+def single_failures(epoch: int) -> list[Scenario]:
     one = {
         "forward": "rank=1,step=+0,at=forward",
         "backward": "rank=1,step=+0,at=backward",
@@ -110,15 +113,17 @@ def moments(epoch: int) -> list[Harm]:
         "stopped": "rank=1,step=+0,at=backward,kind=stop",
     }
     return [
-        *(Harm(name=name, outside=outside) for name, outside in BESIDE.items()),
-        *(Harm(name=name, faults=(fault,)) for name, fault in one.items()),
-        Harm(  # rank 2 did not see it pass; for HSDP it is the only one who can serve rank 0's shard
-            name=PASSED_BY_SOME,
+        *(Scenario(name=name, before_burst=before_burst) for name, before_burst in NON_RANK_KILLS.items()),
+        *(Scenario(name=name, faults=(fault,)) for name, fault in one.items()),
+        Scenario(  # rank 2 misses the barrier result; with HSDP it is the only source of rank 0's shard
+            name=MISSED_BARRIER,
             faults=("rank=0,step=+0,at=after_gate", "rank=2,step=+0,at=gate,kind=miss"),
         ),
-        Harm(name="aside", faults=("rank=1,step=+0,at=aside",), at=lambda step: step % 5 == 4),
-        Harm(name="between epochs", faults=("rank=1,step=+0,at=between",), at=lambda step: step % epoch == 0),
-        Harm(
+        Scenario(name="aside", faults=("rank=1,step=+0,at=aside",), at=lambda step: step % 5 == 4),
+        Scenario(
+            name="between epochs", faults=("rank=1,step=+0,at=between",), at=lambda step: step % epoch == 0
+        ),
+        Scenario(
             name="the last step, and after it",
             faults=("rank=1,step=last,at=backward", "rank=1,step=end,at=gate"),
             spares=2,
@@ -126,62 +131,62 @@ def moments(epoch: int) -> list[Harm]:
     ]
 
 
-MOMENTS = [harm.name for harm in moments(1) if harm.faults]
+SINGLE_FAILURES = [scenario.name for scenario in single_failures(1) if scenario.faults]
 
 
-class Moments:
+class SingleFailures:
     arguments: tuple[str, ...]
     ranks: int
     epoch: int
 
     @pytest.fixture(scope="class")
     @classmethod
-    def story(
+    def result(
         cls, references: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-    ) -> Story:
-        return harmed_job(
+    ) -> JobResult:
+        return run_scenarios(
             folder(tmp_path_factory, request),
             references,
             cls.arguments,
-            moments(cls.epoch),
+            single_failures(cls.epoch),
             ranks=cls.ranks,
             spares=2,
             loaders=1,
         )
 
-    @pytest.mark.parametrize("moment", MOMENTS)
-    def test_a_rank_killed_at_any_moment_costs_nothing(self, moment: str, story: Story) -> None:
-        incidents = story.assert_cost_nothing(moment)
+    @pytest.mark.parametrize("moment", SINGLE_FAILURES)
+    def test_rank_killed_at_any_point_loses_no_steps(self, name: str, result: JobResult) -> None:
+        incidents = result.assert_recovered(name)
         assert {incident["resolution"] for incident in incidents} == {"rebuilt"}
-        if moment == "stopped":
+        if name == "stopped":
             assert "stopped" in incidents[0]["reason"]
-        if moment == PASSED_BY_SOME:
+        if name == MISSED_BARRIER:
             assert "rank 2 applies its gradients" in incidents[0]["verdict"]
 
-    @pytest.mark.parametrize("name", BESIDE)
-    def test_who_plays_no_rank_is_killed_without_an_incident(self, name: str, story: Story) -> None:
-        assert story.assert_cost_nothing(name) == []
+    @pytest.mark.parametrize("name", NON_RANK_KILLS)
+    def test_killing_a_process_without_a_rank_causes_no_incident(self, name: str, result: JobResult) -> None:
+        assert result.assert_recovered(name) == []
 
-    def test_all_in_all_the_run_is_the_undisturbed_one(self, story: Story) -> None:
-        story.assert_ended_identical()
-        # The last of two deaths at the end may fall into the repair of the first: one incident.
-        assert len(story.incidents) in (len(MOMENTS), len(MOMENTS) + 1)
-        assert sum(len(incident["victims"]) for incident in story.incidents) == len(MOMENTS) + 1
-        assert all(incident["victims"] for incident in story.incidents), "an incident without a death"
+    def test_whole_run_matches_baseline(self, result: JobResult) -> None:
+        result.assert_matches_baseline()
+        # The last two deaths count as one incident if the second occurs during the recovery from the first.
+        assert len(result.incidents) in (len(SINGLE_FAILURES), len(SINGLE_FAILURES) + 1)
+        assert sum(len(incident["victims"]) for incident in result.incidents) == len(SINGLE_FAILURES) + 1
+        assert all(incident["victims"] for incident in result.incidents), "an incident without a death"
 
 
-class TestDdpMoments(Ddp, Moments):
+class TestDdpSingleFailures(Ddp, SingleFailures):
     pass
 
 
-class TestHsdpMoments(Hsdp, Moments):
+class TestHsdpSingleFailures(Hsdp, SingleFailures):
     pass
 
 
 # ---- several at once ---------------------------------------------------------------------------------
 
 FIRST = "rank=1,step=+0,at=backward"
-TOGETHER = {
+SECOND_FAULTS = {
     "two ranks at once": "rank=2,step=+0,at=backward",
     "another rank dies before it votes": "rank=2,step=+0,at=vote",
     "the target of the copy dies": "rank=1,step=+0,at=transfer_target",
@@ -193,55 +198,55 @@ SOURCES = {
 }
 
 
-def two(seconds: dict[str, str]) -> list[Harm]:
-    return [Harm(name=name, faults=(FIRST, second), spares=2) for name, second in seconds.items()]
+def double_failures(second_faults: dict[str, str]) -> list[Scenario]:
+    return [Scenario(name=name, faults=(FIRST, second), spares=2) for name, second in second_faults.items()]
 
 
-WOKEN = Harm(
-    name="a stopped rank wakes up when it is replaced",
+RESUMED = Scenario(
+    name="stopped rank resumes after replacement",
     faults=("rank=1,step=+0,at=gate,kind=stop",),
-    outside=wake_when_replaced,
+    before_burst=wake_when_replaced,
 )
 
 
-class Together:
-    """The target of the copy dies, or another rank right after: as long as a twin lives, nothing is lost."""
+class DoubleFailures:
+    """A second failure during or right after a recovery loses nothing, as long as one replica survives."""
 
     arguments: tuple[str, ...]
     ranks: int
     steps: int
-    more: tuple[Harm, ...] = ()
+    more: tuple[Scenario, ...] = ()
 
     @pytest.fixture(scope="class")
     @classmethod
-    def story(
+    def result(
         cls, references: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-    ) -> Story:
-        harms = [*two(TOGETHER), WOKEN]
+    ) -> JobResult:
+        scenarios = [*double_failures(SECOND_FAULTS), RESUMED]
         own = folder(tmp_path_factory, request)
-        return harmed_job(
+        return run_scenarios(
             own,
             references,
-            ending(cls.arguments, cls.steps),
-            [*harms, *cls.more],
+            with_steps(cls.arguments, cls.steps),
+            [*scenarios, *cls.more],
             ranks=cls.ranks,
             spares=2,
-            tools=tools_that_hold_suspects(own),
+            tools=blocking_nvidia_smi(own),
         )
 
-    @pytest.mark.parametrize("name", TOGETHER)
-    def test_a_second_failure_costs_nothing_either(self, name: str, story: Story) -> None:
-        story.assert_cost_nothing(name, recomputed_max=None)
+    @pytest.mark.parametrize("name", SECOND_FAULTS)
+    def test_second_failure_loses_no_steps(self, name: str, result: JobResult) -> None:
+        result.assert_recovered(name, recomputed_max=None)
 
-    def test_a_replaced_rank_that_wakes_up_goes_no_further_than_its_step(self, story: Story) -> None:
-        """It finds all others at the gate, in shared memory, where nothing was cut."""
-        (strike,) = story.verdicts[WOKEN.name].struck
-        assert strike.struck and not story.verdicts[WOKEN.name].difference
-        said = (story.run_dir / "logs" / f"worker-{strike.worker}.stderr").read_text()
-        assert f"leaves: worker {strike.worker} has no place in generation" in said, (
-            "it was ended before it woke up"
+    def test_replaced_rank_that_resumes_does_not_pass_its_step(self, result: JobResult) -> None:
+        """The resumed rank sees all others at the shared-memory commit barrier, which no abort has touched."""
+        (strike,) = result.by_scenario[RESUMED.name].struck
+        assert strike.struck and not result.by_scenario[RESUMED.name].difference
+        output = (result.run_dir / "logs" / f"worker-{strike.worker}.stderr").read_text()
+        assert f"leaves: worker {strike.worker} has no place in generation" in output, (
+            "the worker was killed before it resumed"
         )
-        job = Job(0, story.console, story.run_dir)
+        job = Job(0, result.console, result.run_dir)
         lines = [line for line in job.reports.lines[1] if line.worker == strike.worker]
         assert max(line.step for line in lines) == strike.fault.step
         generations = job.ledger("generation")
@@ -249,67 +254,68 @@ class Together:
         assert {line.generation for line in lines} <= own < {one["number"] for one in generations}
         assert max(own) < generations[-1]["number"]
 
-    def test_all_in_all_the_run_is_the_undisturbed_one(self, story: Story) -> None:
-        story.assert_ended_identical()
+    def test_whole_run_matches_baseline(self, result: JobResult) -> None:
+        result.assert_matches_baseline()
 
 
-class TestDdpTogether(Ddp, Together):
-    """Every rank has two twins: also a source may die."""
+class TestDdpDoubleFailures(Ddp, DoubleFailures):
+    """Every rank has two other replicas, so a transfer source may die too."""
 
     steps = 40
-    more = tuple(two(SOURCES))
+    more = tuple(double_failures(SOURCES))
 
     @pytest.mark.parametrize("name", SOURCES)
-    def test_a_dead_source_costs_nothing_while_another_lives(self, name: str, story: Story) -> None:
-        story.assert_cost_nothing(name, recomputed_max=None)
+    def test_source_failure_loses_no_steps_while_another_replica_survives(
+        self, name: str, result: JobResult
+    ) -> None:
+        result.assert_recovered(name, recomputed_max=None)
 
 
-class TestHsdpTogether(Hsdp, Together):
+class TestHsdpDoubleFailures(Hsdp, DoubleFailures):
     """Ranks 1 and 3 hold the same shard: each is the other's only source."""
 
     steps = 38
-    more = tuple(two({"the only source": "rank=3,step=+0,at=transfer_source"}))
+    more = tuple(double_failures({"the only source": "rank=3,step=+0,at=transfer_source"}))
 
-    def test_when_the_only_source_dies_the_rollback_is_said_and_the_run_ends_identical(
-        self, story: Story
-    ) -> None:
-        story.assert_ended_identical()
-        assert all(strike.struck for strike in story.verdicts["the only source"].struck)
-        assert not story.verdicts["the only source"].missed
-        assert story.incidents[-1]["resolution"] == "rollback"
-        assert "no live copy" in story.output
+    def test_losing_the_only_source_reports_a_rollback_and_matches_baseline(self, result: JobResult) -> None:
+        result.assert_matches_baseline()
+        assert all(strike.struck for strike in result.by_scenario["the only source"].struck)
+        assert not result.by_scenario["the only source"].missed
+        assert result.incidents[-1]["resolution"] == "rollback"
+        assert "no live copy" in result.output
 
 
-# ---- the start, and no spare -------------------------------------------------------------------------
+# ---- startup, and no spare -- -------------------------------------------------------------------------
 
-# Of one rank, where a survivor of the one before would come to the next one's place in the same world.
-STARTS = {
+# Consecutive faults share a rank where a survivor of the first would otherwise trigger the second before the
+# restart.
+STARTUP_FAULTS = {
     "in setup": "rank=2,step=0,at=setup",
     "in the first step": "rank=2,step=0,at=backward",
     "in the second step": "rank=0,step=1,at=backward",
 }
 
 
-class Starts:
-    """Three deaths before step 2 is published; then one in training, with a warm spare or none."""
+class StartupFailures:
+    """Three deaths before step 2 is published, then one during training, with or without a warm spare."""
 
     arguments: tuple[str, ...]
     ranks: int
     spares: int
-    more: tuple[Harm, ...] = ()
+    more: tuple[Scenario, ...] = ()
 
     @pytest.fixture(scope="class")
     @classmethod
-    def story(
+    def result(
         cls, references: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-    ) -> Story:
-        return harmed_job(
+    ) -> JobResult:
+        return run_scenarios(
             folder(tmp_path_factory, request),
             references,
-            ending(cls.arguments, 12),
+            with_steps(cls.arguments, 12),
             [
-                *(Harm(name=name, faults=(fault,), spares=0) for name, fault in STARTS.items()),
-                Harm(name="in training", faults=("rank=1,step=+0,at=forward",), spares=cls.spares),
+                *(Scenario(name=name, faults=(fault,), spares=0) for name, fault in STARTUP_FAULTS.items()),
+                Scenario(name="in training", faults=("rank=1,step=+0,at=forward",), spares=cls.spares),
                 *cls.more,
             ],
             ranks=cls.ranks,
@@ -317,37 +323,41 @@ class Starts:
             symmetric=False,
         )
 
-    @pytest.mark.parametrize("name", STARTS)
-    def test_a_death_in_setup_or_the_first_steps_restarts_every_rank(self, name: str, story: Story) -> None:
+    @pytest.mark.parametrize("name", STARTUP_FAULTS)
+    def test_death_in_setup_or_the_first_steps_restarts_all_ranks(self, name: str, result: JobResult) -> None:
         lost = 1 if name == "in the second step" else 0
-        (incident,) = story.assert_cost_nothing(name, recomputed_max=None, lost=lost)
+        (incident,) = result.assert_recovered(name, recomputed_max=None, lost=lost)
         assert incident["resolution"] == "restarted_in_setup"
 
-    def test_a_rank_is_played_by_whoever_there_is(self, story: Story) -> None:
-        """And the restart was over when training went on: what comes later is an incident of its own."""
-        (incident,) = story.assert_cost_nothing("in training")
+    def test_death_in_training_is_recovered_with_or_without_a_spare(self, result: JobResult) -> None:
+        """The restart incident closes when training resumes, so the later death is a separate incident."""
+        (incident,) = result.assert_recovered("in training")
         assert incident["resolution"] == "rebuilt"
         assert len(incident["victims"]) == 1
-        story.assert_ended_identical()
-        assert story.console.count("every rank starts again from the script's first line") == len(STARTS)
+        result.assert_matches_baseline()
+        assert result.console.count("every rank starts again from the script's first line") == len(
+            STARTUP_FAULTS
+        )
 
 
-class TestDdpStartsWithAWarmSpare(Ddp, Starts):
+class TestDdpStartupWithWarmSpare(Ddp, StartupFailures):
     spares = 1
     more = (
-        Harm(name="two with one spare", faults=("rank=1,step=+0,at=forward", "rank=2,step=+0,at=forward")),
+        Scenario(
+            name="two with one spare", faults=("rank=1,step=+0,at=forward", "rank=2,step=+0,at=forward")
+        ),
     )
 
-    def test_when_no_spare_is_left_a_rank_is_played_from_a_freed_slot(self, story: Story) -> None:
-        incidents = story.assert_cost_nothing("two with one spare", recomputed_max=None)
+    def test_freed_slot_is_used_when_no_spare_is_left(self, result: JobResult) -> None:
+        incidents = result.assert_recovered("two with one spare", recomputed_max=None)
         assert {incident["resolution"] for incident in incidents} == {"rebuilt"}
-        job = Job(0, story.console, story.run_dir)
+        job = Job(0, result.console, result.run_dir)
         slots = {note["worker"]: note["slot"] for note in job.ledger("note") if note["about"] == "worker"}
         dead = {victim["worker"] for incident in incidents for victim in incident["victims"]}
-        heirs = set(job.ledger("generation")[-1]["ranks"][1:])
-        assert len(dead) == 2 and not dead & heirs
-        assert len({slots[heir] for heir in heirs} & {slots[one] for one in dead}) == 1
+        replacements = set(job.ledger("generation")[-1]["ranks"][1:])
+        assert len(dead) == 2 and not dead & replacements
+        assert len({slots[replacement] for replacement in replacements} & {slots[one] for one in dead}) == 1
 
 
-class TestHsdpStartsWithoutASpareAndUsesTheFreedSlot(Hsdp, Starts):
+class TestHsdpStartupWithoutSpare(Hsdp, StartupFailures):
     spares = 0

@@ -1,4 +1,6 @@
-"""What real scripts use (accumulation, autocast, scaler, loaders, counters) survives kills bit for bit."""
+"""Common training features (accumulation, autocast, scaler, loaders, counters) recover bit-identically from
+kills.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +12,22 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fault_injection import FIRST_HARM, Harm, Story, harmed_job
-from tests.integration.leftovers import Belongings
+from tests.integration.fault_injection import FIRST_FAULT_STEP, JobResult, Scenario, run_scenarios
+from tests.integration.leftovers import JobResources
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 
-BACKWARD = Harm(name="backward", faults=("rank=1,step=+0,at=backward",), spares=2)
-AFTER_GATE = Harm(name="after the gate", faults=("rank=0,step=+0,at=after_gate",))
-AT_GATE = Harm(  # of an update that is not skipped
-    name="at the gate", faults=("rank=0,step=+0,at=gate",), at=lambda step: step % 5 != 4
+BACKWARD = Scenario(name="backward", faults=("rank=1,step=+0,at=backward",), spares=2)
+AFTER_GATE = Scenario(name="after the gate", faults=("after the commit barrier",))
+AT_GATE = Scenario(  # on a step whose update is not skipped
+    name="at the commit barrier", faults=("rank=0,step=+0,at=gate",), at=lambda step: step % 5 != 4
 )
-# Its twin and both last stages are in the middle of their schedules.
-FIRST_STAGE = Harm(name="a first stage in backward", faults=("rank=2,step=+0,at=backward",))
-BLOCK_END = Harm(name="at the block's end", faults=("rank=1,step=last,at=block_end",))
-# Of three twins the first dies, then one of those that its heir copies from.
-SOURCE = Harm(
+# Its replica and both last stages are in the middle of their schedules.
+FIRST_STAGE = Scenario(name="a first stage in backward", faults=("rank=2,step=+0,at=backward",))
+BLOCK_END = Scenario(name="at the block's end", faults=("rank=1,step=last,at=block_end",))
+# One of three replicas dies, then one of the sources that its replacement copies from.
+SOURCE = Scenario(
     name="the source of the copy",
     faults=("rank=1,step=+0,at=backward", "rank=3,step=+0,at=transfer_source"),
     spares=2,
@@ -37,11 +39,11 @@ class Feature:
     arguments: tuple[str, ...]
     ranks: int = 2
     until: int = 16
-    harms: tuple[Harm, ...] = (BACKWARD, AFTER_GATE)
+    scenarios: tuple[Scenario, ...] = (BACKWARD, AFTER_GATE)
     symmetric: bool = True
 
 
-MIXED = (  # both harms fall on steps, 4 and 9, whose update the scaler skips
+MIXED = (  # both faults hit steps (4 and 9) whose update the scaler skips
     *("--accumulate", "3", "--clip", "--autocast", "--scaler", "--overflow"),
     *("--augment", "--norm", "--epochs", "9"),
 )
@@ -56,80 +58,80 @@ FEATURES = {
         ),
         ranks=6,
         until=18,
-        harms=(BACKWARD, AFTER_GATE, SOURCE),
+        scenarios=(BACKWARD, AFTER_GATE, SOURCE),
     ),
-    # Nobody unscales the gradients: the fused optimizer does it itself, behind the gate.
+    # The script does not unscale the gradients. The fused optimizer does, after the commit barrier.
     "hsdp-scaler-batchnorm-dropout": Feature(
         arguments=("--parallel", "hsdp", "--depth", "2", "--scaler", "--overflow", "--norm"),
         ranks=4,
-        harms=(BACKWARD, AT_GATE),
+        scenarios=(BACKWARD, AT_GATE),
     ),
-    # Stages differ: a spare cannot be built before it is known which one it takes.
+    # Stages differ, so a spare cannot build its model before it knows its rank.
     "pipeline-1f1b": Feature(
         arguments=("--parallel", "pp", "--no-loader"),
         ranks=4,
-        harms=(BACKWARD, FIRST_STAGE),
+        scenarios=(BACKWARD, FIRST_STAGE),
         symmetric=False,
     ),
     "plain-loop-without-loader-closure-two-optimizers": Feature(
         arguments=("--parallel", "plain", "--no-loader", "--closure", "--two-optimizers")
     ),
 }
-# Two epochs of eight steps, the last one with half a batch.
+# Two epochs of eight steps. The last step has half a batch.
 SAMPLES = 60
 COUNTED = Feature(
     arguments=(
         *("--parallel", "ddp", "--workers", "2", "--augment", "--norm"),
         *("--counters", "--samples", str(SAMPLES), "--epochs", "2"),
         *("--two-optimizers", "--sparse", "--static"),
-        *("--in-place", str(FIRST_HARM)),  # the first batch that it changes is that of the lost step
+        *("--in-place", str(FIRST_FAULT_STEP)),  # the first batch modified in place is that of the lost step
     ),
-    harms=(BACKWARD, AFTER_GATE, BLOCK_END),
+    scenarios=(BACKWARD, AFTER_GATE, BLOCK_END),
 )
 
 
-def harmed(feature: Feature, references: Path, tmp_path: Path) -> Story:
-    story = harmed_job(
+def assert_feature_recovers(feature: Feature, references: Path, tmp_path: Path) -> JobResult:
+    result = run_scenarios(
         tmp_path,
         references,
         (*feature.arguments, "--until", str(feature.until)),
-        feature.harms,
+        feature.scenarios,
         ranks=feature.ranks,
         spares=2,
         symmetric=feature.symmetric,
     )
-    for harm in feature.harms:
-        story.assert_cost_nothing(harm.name)
-    story.assert_ended_identical()
-    assert len(story.incidents) == len(feature.harms)
-    return story
+    for scenario in feature.scenarios:
+        result.assert_recovered(scenario.name)
+    result.assert_matches_baseline()
+    assert len(result.incidents) == len(feature.scenarios)
+    return result
 
 
 @pytest.mark.parametrize("name", FEATURES)
-def test_a_feature_survives_kills_before_and_after_the_gate(
+def test_feature_survives_kills_before_and_after_the_commit_barrier(
     name: str, references: Path, tmp_path: Path
 ) -> None:
-    harmed(FEATURES[name], references, tmp_path)
+    assert_feature_recovers(FEATURES[name], references, tmp_path)
 
 
-def test_with_loader_workers_every_sample_is_seen_exactly_once_per_epoch_in_spite_of_three_kills(
+def test_loader_workers_yield_each_sample_once_per_epoch_despite_three_kills(
     references: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (temporary := tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    belongings = Belongings()
-    harms = tuple(replace(harm, outside=belongings.look) for harm in COUNTED.harms)
-    story = harmed(replace(COUNTED, harms=harms), references, tmp_path)
-    loaders = [pid for pid, session in belongings.sessions.items() if pid != session]
-    assert len(loaders) >= 2 * COUNTED.ranks, "each rank has two"
-    belongings.assert_gone()
+    resources = JobResources()
+    scenarios = tuple(replace(scenario, before_burst=resources.collect) for scenario in COUNTED.scenarios)
+    result = assert_feature_recovers(replace(COUNTED, scenarios=scenarios), references, tmp_path)
+    loaders = [pid for pid, session in resources.sessions.items() if pid != session]
+    assert len(loaders) >= 2 * COUNTED.ranks, "each rank must have two loader workers"
+    resources.assert_gone()
     assert not list(temporary.iterdir()), "a killed loader worker's socket was left"
     lines = [
         re.search(r"rank \d+ totals (\d+) seen \[(.*)\]", path.read_text())
-        for path in sorted((story.run_dir / "logs").glob("*.stdout"))
+        for path in sorted((result.run_dir / "logs").glob("*.stdout"))
     ]
     found = [line for line in lines if line is not None]
-    assert len(found) == COUNTED.ranks, story.output
+    assert len(found) == COUNTED.ranks, result.output
     seen = Counter(one for line in found for one in ast.literal_eval(f"[{line.group(2)}]"))
     assert seen == Counter((epoch, index) for epoch in range(2) for index in range(SAMPLES))
     assert {line.group(1) for line in found} == {"16"}

@@ -1,4 +1,4 @@
-"""A step that is lost is left at once: nobody waits for the end of what it would still have computed."""
+"""Survivors abort a failed step promptly instead of computing it to the end."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ for step in run.steps(until={KILLED_AT + 3}):
 run.finish(lambda: print("weights", model.module[0].weight.sum().item(), flush=True))
 """
 PLAIN = "model(torch.ones(2, 4)).square().sum().backward(); optimizer.step(); optimizer.zero_grad()"
-# Some scripts catch whatever a forward raises: they are asked again, and come to the gate in the end.
+# Some scripts catch every exception from forward. They are interrupted again, or reach the commit barrier.
 CATCHING = f"""
         try:
             {PLAIN}
@@ -42,11 +42,11 @@ CATCHING = f"""
 """
 
 
-@pytest.mark.parametrize("wrapped", [PLAIN, CATCHING], ids=["as usual", "whatever is raised is caught"])
-def test_the_survivor_leaves_a_lost_forward_at_the_next_module(tmp_path: Path, wrapped: str) -> None:
-    harmed, undisturbed = layers_and_weights(tmp_path, SCRIPT.replace("WRAPPED", wrapped))
-    assert undisturbed == LAYERS
-    assert LAYERS < harmed < 2 * LAYERS - 10, "the lost forward went on to its end"
+@pytest.mark.parametrize("wrapped", [PLAIN, CATCHING], ids=["plain", "catches all exceptions"])
+def test_survivor_aborts_forward_at_the_next_module(tmp_path: Path, wrapped: str) -> None:
+    faulted, baseline = layers_and_weights(tmp_path, SCRIPT.replace("WRAPPED", wrapped))
+    assert baseline == LAYERS
+    assert LAYERS < faulted < 2 * LAYERS - 10, "the failed step's forward pass was not aborted"
 
 
 SLOW_BACKWARD = f"""
@@ -60,7 +60,7 @@ class Slow(torch.nn.Linear):
 layers = []
 def backward(gradient):
     layers.append(gradient)
-    # The other rank has come to the layer before: they reduce its gradients together.
+    # The other rank has reached the previous layer, whose gradients both ranks reduce.
     if run.rank == 1 and len(layers) == 4 and not os.path.exists(os.environ["MARK"]):
         open(os.environ["MARK"], "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -102,21 +102,25 @@ run.finish(lambda: print("weights", model[0].weight.to_local().sum().item(), sav
 
 
 @pytest.mark.parametrize("text", [REPLICATED, SHARDED], ids=["DDP", "HSDP"])
-def test_the_survivor_leaves_a_lost_backward(tmp_path: Path, text: str) -> None:
-    """DDP's only bucket would end with it; FSDP2 communicates after every layer. Both are as good as new afterwards."""
-    harmed, undisturbed = layers_and_weights(tmp_path, text)
-    assert undisturbed == LAYERS
-    assert LAYERS < harmed < 2 * LAYERS - 10, "the lost backward went on to its end"
+def test_survivor_aborts_backward(tmp_path: Path, text: str) -> None:
+    """DDP reduces its only bucket at the end of backward, FSDP2 after every layer. Both must work after the
+    abort.
+    """
+    faulted, baseline = layers_and_weights(tmp_path, text)
+    assert baseline == LAYERS
+    assert LAYERS < faulted < 2 * LAYERS - 10, "the failed step's backward pass was not aborted"
 
 
 def layers_and_weights(tmp_path: Path, text: str) -> list[int]:
-    """How many layers rank 0 computed in the step of a kill, and undisturbed; both must end with the same weights."""
+    """Return how many layers rank 0 computed in the step, with and without a kill. Assert equal final
+    weights.
+    """
     script = tmp_path / "script.py"
     script.write_text(text)
-    said = []
-    for name, mark in (("run", tmp_path / "mark"), ("undisturbed", tmp_path)):
+    outputs = []
+    for name, mark in (("run", tmp_path / "mark"), ("baseline", tmp_path)):
         job = run_job(tmp_path / name, [str(script)], ranks=2, spares=1, env={"MARK": str(mark)})
         assert job.status == 0, job.output + job.worker_log()
-        said.append((job.run_dir / "logs" / "worker-0.stdout").read_text().splitlines())
-    assert said[0][-1] == said[1][-1] and said[0][-1].startswith("weights")
-    return [lines.count("layer") for lines in said]
+        outputs.append((job.run_dir / "logs" / "worker-0.stdout").read_text().splitlines())
+    assert outputs[0][-1] == outputs[1][-1] and outputs[0][-1].startswith("weights")
+    return [lines.count("layer") for lines in outputs]

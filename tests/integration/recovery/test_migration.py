@@ -1,4 +1,4 @@
-"""A rank is moved while its player lives: nothing is lost, nothing computed again, and the losses stay the same."""
+"""Live migration of a rank loses and recomputes no steps, and preserves the losses."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.integration.jobs import (
     HSDP,
     Job,
     assert_identical,
-    from_elsewhere,
     keepstep,
     reference,
+    remote_options,
 )
-from tests.integration.migrating import HELD, moving
+from tests.integration.paused_job import HELD, paused_job
 
 
 def migrations(job: Job) -> list[dict[str, Any]]:
@@ -29,7 +29,7 @@ def migrations(job: Job) -> list[dict[str, Any]]:
 
 
 PACE = ("--step-s", "0.05")
-ALONE = ("--parallel", "plain", "--clip", "--scaler", "--augment", "--samples", "4000", "--until", "90")
+SINGLE_RANK = ("--parallel", "plain", "--clip", "--scaler", "--augment", "--samples", "4000", "--until", "90")
 CASES = {
     "ddp with BatchNorm, a hot spare": (
         ("--parallel", "ddp", "--norm", "--samples", "4000", "--until", "90", *HOT, *PACE),
@@ -43,14 +43,14 @@ CASES = {
         "warm",
         2,
     ),
-    "fully sharded, so without a replica, to a worker that is started for it": (
+    "fully sharded without a replica, to a newly started worker": (
         (*HSDP, *PACE),
         2,
         "",
         1,
     ),
-    "one rank whose update is another in the sandbox": (
-        (*ALONE, "--live-only", *PACE),
+    "one rank whose update differs during warm-up": (
+        (*SINGLE_RANK, "--live-only", *PACE),
         1,
         "warm",
         0,
@@ -60,89 +60,87 @@ CASES = {
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", CASES)
-def test_a_rank_moves_and_nobody_computes_anything_again(name: str, references: Path, tmp_path: Path) -> None:
+def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Path) -> None:
     arguments, ranks, kind, rank = CASES[name]
-    undisturbed = reference(references, arguments, ranks)
-    with moving(
+    baseline = reference(references, arguments, ranks)
+    with paused_job(
         tmp_path, arguments, ranks=ranks, spares=1 if kind else 0, KEEPSTEP_SLOTS=str(ranks + 1)
     ) as job:
         job.ready(kind)
-        code, told = job.migrate(rank)
+        code, progress = job.migrate(rank)
         ended = job.finish()
-    assert code == 0, told + ended.output
-    assert "copies its state; training goes on" in told or "is the target" in told
+    assert code == 0, progress + ended.output
+    assert "copies its state; training goes on" in progress or "is the target" in progress
     first, then = (body["ranks"] for body in ended.ledger("generation"))
     (target,) = set(range(ranks + 1)) - set(first)
     assert then == [*first[:rank], target, *first[rank + 1 :]]
-    assert f"rank {rank}: played by worker {target}" in told
-    assert_identical(undisturbed, ended)
+    assert f"rank {rank}: played by worker {target}" in progress
+    assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
     assert (incident["cause"], incident["resolution"]) == ("migration", "moved")
     assert incident["steps_lost"] == incident["steps_recomputed"] == 0 and incident["bit_exact"]
     (moved,) = incident["evidence"]["moves"]
     assert (moved["rank"], moved["source"], moved["target"]) == (rank, first[rank], target)
-    told_apart = "--live-only" in arguments
-    assert ("cannot be relied on" in ended.worker_log()) == told_apart, ended.worker_log()
-    if told_apart:
-        assert incident["transfer_bytes"] >= moved["copied_bytes"], "the whole state is sent after all"
-    elif moved["copied_bytes"]:  # AdamW keeps two values beside each parameter: a third of it is gradients
+    update_differs = "--live-only" in arguments
+    assert ("cannot be relied on" in ended.worker_log()) == update_differs, ended.worker_log()
+    if update_differs:
+        assert incident["transfer_bytes"] >= moved["copied_bytes"], "the full state must be transferred"
+    elif moved["copied_bytes"]:  # AdamW has two moments per parameter, so gradients are a third of the state
         assert incident["transfer_bytes"] < 0.4 * moved["copied_bytes"], (
-            "more than gradients crossed at the boundary"
+            "more than the gradients were transferred at the switch"
         )
     retired = [note for note in ended.ledger("note") if note["about"] == "retired"]
     assert [note["worker"] for note in retired] == [first[rank]]
 
 
-def test_a_target_that_dies_while_it_is_prepared_is_never_noticed(references: Path, tmp_path: Path) -> None:
-    # On a busy machine the copy does not fit into a step of ten milliseconds, and is made after the switch.
+def test_target_death_during_preparation_does_not_disturb_training(references: Path, tmp_path: Path) -> None:
+    # On a busy machine the pre-copy does not fit into a 10 ms step and is deferred until after the switch.
     arguments = (*CASES["ddp with BatchNorm, a hot spare"][0], "--step-s", "0.05")
-    undisturbed = reference(references, arguments, 2)
-    with moving(tmp_path, arguments, ranks=2, spares=2) as job:
+    baseline = reference(references, arguments, 2)
+    with paused_job(tmp_path, arguments, ranks=2, spares=2) as job:
         job.ready("hot", 2)
         target = job.worker(2)
-        os.kill(target, signal.SIGSTOP)  # it will not get far
+        os.kill(target, signal.SIGSTOP)  # keeps it from finishing its preparation
         job.ask("moves", rank=1, reason="a test", by="a test")
         job.wait_for(lambda s: any(m["stage"] == "preparing" for m in s["moves"]), "a target")
-        # On a busy machine the stopped one is ended, and the other spare in its place, before the command has started.
-        assert re.search(r"rank 1 moves to worker [23]: \w+ \(a test\)", job.told("status"))
+        # On a busy machine the other spare may have replaced the stopped target before the command starts.
+        assert re.search(r"rank 1 moves to worker [23]: \w+ \(a test\)", job.cli("status"))
         with contextlib.suppress(ProcessLookupError):
             os.kill(target, signal.SIGKILL)
-        job.free()
+        job.resume()
         job.wait_for(lambda s: not s["moves"] and s["generation"] == 1, "the move to the other spare")
         ended = job.finish()
-        story = job.told("incidents", "show", "1")
-    assert "rank 1: worker 1 -> 3: a test" in story and "copied ahead in" in story
-    assert "from the request to the switch" in story and "SIGKILL" not in story
-    assert_identical(undisturbed, ended)
+        shown = job.cli("incidents", "show", "1")
+    assert "rank 1: worker 1 -> 3: a test" in shown and "copied ahead in" in shown
+    assert "from the request to the switch" in shown and "SIGKILL" not in shown
+    assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
     assert incident["cause"] == "migration", f"{incident['reason']}\n{ended.output}\n{ended.worker_log()}"
     assert incident["steps_recomputed"] == 0
     assert [body["ranks"] for body in ended.ledger("generation")] == [[0, 1], [0, 3]]
 
 
-def test_a_source_that_dies_on_the_way_is_a_crash_and_its_target_takes_over(
-    references: Path, tmp_path: Path
-) -> None:
+def test_source_death_during_migration_is_recovered_by_the_target(references: Path, tmp_path: Path) -> None:
     arguments = CASES["ddp with BatchNorm, a hot spare"][0]
-    undisturbed = reference(references, arguments, 2)
-    with moving(tmp_path, arguments, ranks=2, spares=2) as job:
+    baseline = reference(references, arguments, 2)
+    with paused_job(tmp_path, arguments, ranks=2, spares=2) as job:
         job.ready("hot", 2)
         job.ask("moves", rank=1, reason="a test", by="a test")
         job.wait_for(lambda s: any(m["stage"] == "preparing" for m in s["moves"]), "a target")
         os.kill(job.worker(1), signal.SIGKILL)
-        job.free()
+        job.resume()
         ended = job.finish()
-    assert_identical(undisturbed, ended)
+    assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
     assert (incident["cause"], incident["resolution"]) == ("death", "rebuilt") and incident["steps_lost"] == 0
     assert [body["ranks"] for body in ended.ledger("generation")] == [[0, 1], [0, 2]]
 
 
-def test_a_death_in_the_switch_costs_nothing_whoever_dies(references: Path, tmp_path: Path) -> None:
-    """First the target: the source takes its rank back. Then, with the next target, the source."""
+def test_target_or_source_death_during_the_switch_loses_no_steps(references: Path, tmp_path: Path) -> None:
+    """First the target dies and the source takes its rank back. With the next target, the source dies."""
     arguments = CASES["ddp with BatchNorm, a hot spare"][0]
-    undisturbed = reference(references, arguments, 2)
-    with moving(tmp_path, arguments, ranks=2, spares=2) as job:
+    baseline = reference(references, arguments, 2)
+    with paused_job(tmp_path, arguments, ranks=2, spares=2) as job:
         job.ready("hot", 2)
         job.ask("moves", rank=1, reason="a test", by="a test")
         step, first = job.step_until_switching(HELD, rank=1)
@@ -150,43 +148,43 @@ def test_a_death_in_the_switch_costs_nothing_whoever_dies(references: Path, tmp_
         job.wait_for(lambda s: s["generation"] == 2, "the source to take its rank back")
         step, second = job.step_until_switching(step + 1, rank=1, earlier=first)
         os.kill(job.worker(1), signal.SIGKILL)
-        job.free()
+        job.resume()
         ended = job.finish()
-    assert_identical(undisturbed, ended)
+    assert_identical(baseline, ended)
     maps = [body["ranks"] for body in ended.ledger("generation")]
     assert maps[:4] == [[0, 1], [0, first], [0, 1], [0, second]] and maps[-1] == [0, second]
     assert sum(body["steps_lost"] for body in ended.ledger("incident_closed")) == 0
 
 
-def test_a_source_whose_step_is_broken_off_gives_its_state_as_the_step_found_it(tmp_path: Path) -> None:
-    """Another rank stands still while all are to switch: the source has begun a step that it will not end."""
+def test_source_with_an_aborted_step_sends_its_state_from_the_start_of_the_step(tmp_path: Path) -> None:
+    """Another rank stalls during the switch, so the source has started a step that it cannot finish."""
     arguments = (*CASES["ddp with BatchNorm, a hot spare"][0], "--counters")
-    with moving(tmp_path, arguments, ranks=2, spares=2) as job:
+    with paused_job(tmp_path, arguments, ranks=2, spares=2) as job:
         job.ready("hot", 2)
         job.ask("moves", rank=1, reason="a test", by="a test")
         job.step_until_switching(HELD, rank=1)
         os.kill(job.worker(0), signal.SIGSTOP)
-        job.free()
+        job.resume()
         ended = job.finish()
     assert ended.status == 0, ended.output
     first, then = [body["ranks"] for body in ended.ledger("generation")][0::2]
-    assert first == [0, 1] and set(then) == {2, 3}, "nobody is left but the source, which only gives"
-    said = "".join(path.read_text() for path in (job.run_dir / "logs").glob("worker-[23].stdout"))
-    assert said.count(" totals 90 ") == 2, said  # each batch was counted once
+    assert first == [0, 1] and set(then) == {2, 3}, "both ranks must be replaced, from the source's state"
+    output = "".join(path.read_text() for path in (job.run_dir / "logs").glob("worker-[23].stdout"))
+    assert output.count(" totals 90 ") == 2, output  # each batch was counted once
 
 
-def test_a_state_that_does_not_fit_into_a_step_is_copied_after_the_switch(
-    references: Path, tmp_path: Path
-) -> None:
-    """200 MB, and a few milliseconds from a step's start to its update: what a step lasts comes behind that."""
+def test_state_too_large_for_one_step_is_copied_after_the_switch(references: Path, tmp_path: Path) -> None:
+    """The state is 200 MB, and the update comes a few milliseconds into each step. The step's sleep follows
+    it.
+    """
     arguments = ("--parallel", "ddp", "--frozen-mb", "200", "--no-loader", "--until", "60")
-    undisturbed = reference(references, arguments, 1)
-    with moving(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1) as job:
+    baseline = reference(references, arguments, 1)
+    with paused_job(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1) as job:
         job.ready("hot")
-        job.free()
+        job.resume()
         job.ask("moves", rank=0, reason="a test", by="a test")
         ended = job.finish()
-    assert_identical(undisturbed, ended)
+    assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
     (moved,) = incident["evidence"]["moves"]
     assert not moved["fits"] and "a step is too short" in ended.worker_log()
@@ -194,8 +192,8 @@ def test_a_state_that_does_not_fit_into_a_step_is_copied_after_the_switch(
     assert incident["transfer_bytes"] > 200e6
 
 
-def test_what_cannot_be_moved_is_one_line(tmp_path: Path) -> None:
-    with moving(tmp_path, (*ALONE, *PACE), ranks=1, spares=0) as job:
+def test_invalid_migration_requests_get_one_line_errors(tmp_path: Path) -> None:
+    with paused_job(tmp_path, (*SINGLE_RANK, *PACE), ranks=1, spares=0) as job:
         job.wait_for(lambda s: s["step"] >= HELD, "the first steps")
         for body, text in (
             ({"rank": 7}, "there is no rank 7: this job has ranks 0 to 0"),
@@ -204,13 +202,13 @@ def test_what_cannot_be_moved_is_one_line(tmp_path: Path) -> None:
         ):
             with pytest.raises(UsageError, match=text):
                 job.ask("moves", **body)
-        said = job.told("migrate", "--rank", "0", "--to", "node9", code=2)
-        assert len(said.splitlines()) == 1 and "there is no node node9" in said
-        said = keepstep("migrate", "--rank", "0", *from_elsewhere(job.run_dir, "token.read"), code=2)
-        assert len(said.splitlines()) == 1 and "this token may only read" in said
+        output = job.cli("migrate", "--rank", "0", "--to", "node9", code=2)
+        assert len(output.splitlines()) == 1 and "there is no node node9" in output
+        output = keepstep("migrate", "--rank", "0", *remote_options(job.run_dir, "token.read"), code=2)
+        assert len(output.splitlines()) == 1 and "this token may only read" in output
         job.ask("moves", rank=0)
         with pytest.raises(UsageError, match="rank 0 is moving already"):
             job.ask("moves", rank=0)
         with pytest.raises(UsageError, match="node node0 is not being drained"):
             job.ask("undrains", node="node0")
-        job.wait_for(lambda s: s["moves"][0]["waits"] == "a spare", "the word that a spare is missing")
+        job.wait_for(lambda s: s["moves"][0]["waits"] == "a spare", "the migration to wait for a spare")

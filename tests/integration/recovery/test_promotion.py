@@ -1,4 +1,4 @@
-"""A worker that takes over rank 0 continues its TensorBoard run: no step logged twice, none missing."""
+"""A replacement for rank 0 continues its TensorBoard run without duplicate or missing steps."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from tests.integration.jobs import run_job
-from tests.integration.recovery.test_migration import moving
+from tests.integration.paused_job import paused_job
 
 EXAMPLE = str(Path(__file__).resolve().parents[3] / "examples" / "tensorboard_logging.py")
-HELD = str(Path(__file__).parents[1] / "scripts" / "held_board.py")
+PAUSED_EXAMPLE = str(Path(__file__).parents[1] / "scripts" / "paused_tensorboard.py")
 STEPS = 16
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 
 def logged(folder: Path) -> list[tuple[int, float]]:
-    """What TensorBoard shows of the run: (step, loss) of each event, in order."""
+    """Return the (step, loss) events that TensorBoard reads, in order."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     board = EventAccumulator(str(folder), size_guidance={"scalars": 0})
@@ -26,10 +26,10 @@ def logged(folder: Path) -> list[tuple[int, float]]:
     return [(event.step, event.value) for event in board.Scalars("loss")]
 
 
-def test_the_heir_of_rank_0_continues_its_tensorboard_run(tmp_path: Path) -> None:
+def test_replacement_of_rank_0_continues_the_tensorboard_run(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     board = tmp_path / "board"
-    # The first death comes right after a commit, before it was logged; the second in a step that is done again.
+    # The first death is between a commit and its logging. The second is in a step that is retried.
     job = run_job(
         tmp_path / "run",
         [EXAMPLE, "--logdir", str(board), "--steps", str(STEPS), "--symmetric"],
@@ -44,28 +44,28 @@ def test_the_heir_of_rank_0_continues_its_tensorboard_run(tmp_path: Path) -> Non
     reported = job.reports.counted(0)
     assert [value for _, value in shown] == pytest.approx([reported[s].values["loss"] for s in range(STEPS)])
     writers = list(board.glob("events.*"))
-    assert len(writers) == 3, f"one writer for each player of rank 0: {writers}"
+    assert len(writers) == 3, f"expected one writer per worker of rank 0: {writers}"
 
 
-def test_a_rank_0_that_is_moved_continues_its_tensorboard_run(tmp_path: Path) -> None:
+def test_migrated_rank_0_continues_the_tensorboard_run(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     board, steps = tmp_path / "board", 90
-    arguments = (HELD, "--logdir", str(board), "--steps", str(steps), "--symmetric")
-    with moving(tmp_path, arguments, ranks=2, spares=1) as job:
+    arguments = (PAUSED_EXAMPLE, "--logdir", str(board), "--steps", str(steps), "--symmetric")
+    with paused_job(tmp_path, arguments, ranks=2, spares=1) as job:
         job.ready("hot")
-        code, told = job.migrate(0)
+        code, stdout = job.migrate(0)
         ended = job.finish()
-    assert (code, ended.status) == (0, 0), told + ended.output + ended.worker_log()
+    assert (code, ended.status) == (0, 0), stdout + ended.output + ended.worker_log()
     assert [incident["resolution"] for incident in ended.ledger("incident_closed")] == ["moved"]
     assert [generation["ranks"] for generation in ended.ledger("generation")] == [[0, 1], [2, 1]]
     shown = logged(board)
     assert [step for step, _ in shown] == list(range(steps)), shown
     reported = ended.reports.counted(0)
     assert [value for _, value in shown] == pytest.approx([reported[s].values["loss"] for s in range(steps)])
-    assert len(list(board.glob("events.*"))) == 2, "the worker that took over has written, too"
+    assert len(list(board.glob("events.*"))) == 2, "the target must have its own event file"
 
 
-def test_two_heirs_within_a_second_are_read_in_their_order(tmp_path: Path) -> None:
+def test_event_files_opened_within_a_second_stay_ordered(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     example = runpy.run_path(EXAMPLE)
     for first in (0, 3, 6):
@@ -73,4 +73,4 @@ def test_two_heirs_within_a_second_are_read_in_their_order(tmp_path: Path) -> No
         board.open(first)
         board.close()
     seconds = [path.name.split(".")[3] for path in tmp_path.iterdir()]
-    assert len(set(seconds)) == 3, "readers would order them by the process id"
+    assert len(set(seconds)) == 3, "readers would order files with equal timestamps by pid"

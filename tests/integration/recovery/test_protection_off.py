@@ -1,4 +1,4 @@
-"""Mode observe with a real death, and protection that ends because shared memory is really full."""
+"""Jobs without protection: observe mode, full shared memory and a missing PyTorch API."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 PLAIN = ("--epochs", "1", "--samples", "96", "--symmetric")
 
 
-def test_observing_changes_no_step(tmp_path: Path, references: Path) -> None:
-    """Not even for a worker whose first check fails: it is told, and plays the rank that it would have had."""
+def test_observe_mode_does_not_change_training(tmp_path: Path, references: Path) -> None:
+    """A worker that fails its first check is reported, but still runs its rank."""
     options, faults = ["--mode", "observe"], ["slot=0,check=bad"]
     job = run_job(tmp_path / "run", (*DDP, *HOT), ranks=2, spares=1, faults=faults, options=options)
     assert_identical(reference(references, DDP, 2), job)
@@ -32,7 +32,7 @@ def test_observing_changes_no_step(tmp_path: Path, references: Path) -> None:
     assert incident["resolution"] == "observed" and "would end spare worker 0" in incident["would"]["text"]
 
 
-def test_the_first_death_ends_an_observed_job_and_the_incident_says_what_was_not_done(tmp_path: Path) -> None:
+def test_death_ends_an_observed_job_and_records_the_skipped_recovery(tmp_path: Path) -> None:
     receiver = Receiver()
     try:
         job = run_job(
@@ -54,13 +54,13 @@ def test_the_first_death_ends_an_observed_job_and_the_incident_says_what_was_not
     assert posted[1][0]["incident"]["state"] == "observed"
     assert all(headers["Keepstep-Signature"].startswith("sha256=") for _, headers in posted)
     assert job.status == 137, job.output + job.worker_log()
-    assert len(job.ledger("generation")) == 1, "no rank was given away"
-    told = subprocess.run(
+    assert len(job.ledger("generation")) == 1, "no rank may be reassigned"
+    listing = subprocess.run(
         [sys.executable, "-m", "keepstep", "incidents", "--json", "--run", str(job.run_dir)],
         stdout=subprocess.PIPE,
         check=True,
     )
-    [incident] = json.loads(told.stdout)
+    [incident] = json.loads(listing.stdout)
     assert incident["state"] == "observed" and incident["victims"][0]["rank"] == 1
     assert incident["would"]["replacements"] == {"1": 2} and incident["would"]["generation"] == 1
     shown = subprocess.run(
@@ -73,7 +73,7 @@ def test_the_first_death_ends_an_observed_job_and_the_incident_says_what_was_not
 
 
 @pytest.mark.skipif(os.getuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
-def test_a_rank_whose_record_finds_no_memory_goes_on_unprotected_until_there_is_some(tmp_path: Path) -> None:
+def test_protection_is_off_while_shared_memory_is_full(tmp_path: Path) -> None:
     script = str(Path(__file__).parents[1] / "scripts" / "full_memory.py")
     run_dir = tmp_path / "run"
     line = command(run_dir, [script], ranks=2, spares=1)
@@ -82,7 +82,7 @@ def test_a_rank_whose_record_finds_no_memory_goes_on_unprotected_until_there_is_
         ["unshare", "-m", "sh", "-c", inside, "sh", *line],
         env=environment(
             KEEPSTEP_FAULTS=json.dumps(["rank=1,step=25,at=forward"]),
-            TEST_NURSERY="",  # its children would see another /dev/shm
+            TEST_NURSERY="",  # the shared fork server's children would see another /dev/shm
         ),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -95,12 +95,12 @@ def test_a_rank_whose_record_finds_no_memory_goes_on_unprotected_until_there_is_
     assert [bool(note["reason"]) for note in checks] == [True, False, True], job.output + job.worker_log()
     assert "No space left on device" in checks[0]["reason"]
     assert "protection off: rank 1" in job.output and "protection is on again" in job.output
-    assert job.status == 137, "the death of a rank that is not protected ends the job, as without Keepstep"
+    assert job.status == 137, "an unprotected rank's death must end the job, as without Keepstep"
     [incident] = job.ledger("incident_closed")
     assert incident["resolution"] == "unprotected" and incident["victims"][0]["step"] == 25
 
 
-WITHOUT_A_PIECE = """
+MISSING_API = """
 import sys
 import torch
 from torch import nn
@@ -124,9 +124,9 @@ print(f"rank {run.rank} of {run.world_size}, protected: {run.is_protected}", flu
 """
 
 
-def test_a_pytorch_that_lacks_a_piece_trains_unprotected_and_says_so_once(tmp_path: Path) -> None:
+def test_missing_pytorch_api_disables_protection_with_one_message(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
-    script.write_text(WITHOUT_A_PIECE)
+    script.write_text(MISSING_API)
     job = run_job(tmp_path / "run", [str(script)], ranks=2)
     assert job.status == 0, job.output + job.worker_log()
     printed = "".join(path.read_text() for path in (tmp_path / "run" / "logs").glob("*.stdout"))
@@ -134,18 +134,18 @@ def test_a_pytorch_that_lacks_a_piece_trains_unprotected_and_says_so_once(tmp_pa
         "rank 0 of 2, protected: False",
         "rank 1 of 2, protected: False",
     ]
-    said = [
+    notices = [
         line for line in job.output.splitlines() if "protection off: " in line and "keepstep: error" in line
     ]
-    assert len(said) == 1, job.output
-    assert "DistributedDataParallel._update_process_group is missing" in said[0]
+    assert len(notices) == 1, job.output
+    assert "DistributedDataParallel._update_process_group is missing" in notices[0]
 
 
-def test_an_exception_of_an_unprotected_script_ends_the_job_with_its_code_and_starts_nothing_again(
+def test_exception_in_an_unprotected_script_ends_the_job_without_a_restart(
     tmp_path: Path,
 ) -> None:
     script = tmp_path / "script.py"
-    script.write_text(WITHOUT_A_PIECE)
+    script.write_text(MISSING_API)
     job = run_job(tmp_path / "run", [str(script), "raise"], ranks=2, spares=1)
     assert job.status == 1, job.output
     assert "ValueError: of the script" in job.output

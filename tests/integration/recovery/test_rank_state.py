@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.jobs import Job, assert_identical, reference, run_job
-from tests.integration.migrating import moving
-from tests.integration.nodes import assert_ended_well, cluster, permit
+from tests.integration.nodes import assert_matches_baseline, cluster, permit
+from tests.integration.paused_job import paused_job
 
 SCRIPT = (str(Path(__file__).parents[1] / "scripts" / "rank_state.py"),)
 
@@ -22,7 +22,7 @@ def baseline(references: Path) -> Job:
 
 def test_state_survives_kills_and_a_migration(baseline: Job, tmp_path: Path) -> None:
     faults = ("rank=0,step=4,at=backward", "rank=0,step=73,at=block_end")
-    with moving(tmp_path, SCRIPT, ranks=2, faults=faults) as running:
+    with paused_job(tmp_path, SCRIPT, ranks=2, faults=faults) as running:
         running.ready("warm")
         code, output = running.migrate(0)
         assert code == 0, output
@@ -51,7 +51,7 @@ def test_state_survives_an_agent_restart_and_a_node_loss(baseline: Job, tmp_path
         job.wait_until(lambda: job.status()["step"] == 17, 60, "step 17")
         victim.kill()
         permit(tmp_path, 1000)
-        assert_ended_well(job, baseline)
+        assert_matches_baseline(job, baseline)
         assert job.ledger("incident_closed")[0]["bit_exact"]
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.jobs import SCRIPT, assert_identical, keepstep, reference, run_job
-from tests.integration.migrating import moving
+from tests.integration.paused_job import paused_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -29,7 +29,7 @@ def test_state_that_differs_by_design_is_restored_exactly(case, ranks, reference
 
 def test_state_that_differs_by_design_survives_a_migration(references, tmp_path):
     arguments = (DIVERGING, "small", "--steps", "150")
-    with moving(tmp_path, arguments, ranks=2, faults=("rank=0,step=145,at=backward",)) as job:
+    with paused_job(tmp_path, arguments, ranks=2, faults=("rank=0,step=145,at=backward",)) as job:
         job.ready("warm")
         code, output = job.migrate(0)
         assert code == 0, output

@@ -1,4 +1,4 @@
-"""A rank that dies while the others build their model: all start again, and it is said."""
+"""A rank that dies while the others build their model causes a logged restart of all ranks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ print(f"rank {run.rank} finished", flush=True)
 """
 
 
-def test_a_rank_that_dies_before_the_model_is_built_frees_those_who_wait_for_it(tmp_path: Path) -> None:
+def test_death_before_the_model_is_built_unblocks_and_restarts_all_ranks(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     job = run_job(tmp_path / "run", [str(script), str(tmp_path / "died")], ranks=2, spares=1)

@@ -1,4 +1,4 @@
-"""A spare learns what the ranks told each other, leaves no trace while it rehearses, and may change its rank."""
+"""Spares replay setup collectives, warm up without side effects, and can change rank."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ late = {"count": 0}
 run.protect(model=model, optimizer=optimizer, per_rank={"late": late} if "late" in sys.argv else None)
 for step in run.steps(until=14):
     with step:
-        word = ["as rank 0 says" if run.rank == 0 else None]
+        word = ["from rank 0" if run.rank == 0 else None]
         dist.broadcast_object_list(word, src=0)
         total = torch.ones(1)
         if run.rank in (0, 1):
             dist.all_reduce(total, group=pair)
         if not run.live:
-            print(f"rehearses as rank {run.rank}", flush=True)
+            print(f"warms up as rank {run.rank}", flush=True)
         else:
             with (folder / "trace").open("a") as trace:
                 trace.write(f"{os.environ['KEEPSTEP_WORKER']} {run.rank} {step.number}\\n")
@@ -53,8 +53,8 @@ print(f"rank {run.rank} of worker {os.environ['KEEPSTEP_WORKER']} knows {identit
 """
 
 
-def knowledge(run_dir: Path) -> dict[int, str]:
-    """What each worker said at its end: rank -> identity and secrets."""
+def setup_values(run_dir: Path) -> dict[int, str]:
+    """Return the values from setup collectives that each rank printed at exit."""
     found = {}
     for path in (run_dir / "logs").glob("*.stdout"):
         for line in path.read_text().splitlines():
@@ -67,26 +67,24 @@ def logs_of(job: Job) -> list[Path]:
     return sorted((job.run_dir / "logs").glob("*.stderr"))
 
 
-def test_a_warm_replacement_hears_what_the_ranks_told_each_other_in_setup(tmp_path: Path) -> None:
-    """That of rank 0 as well, which had told it: it draws another identity first."""
+def test_warm_replacement_replays_setup_collectives(tmp_path: Path) -> None:
+    """This includes the replacement of rank 0, the broadcast source, which first draws a different identity."""
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     faults = ["rank=1,step=7,at=backward", "rank=0,step=10,at=backward"]
     job = run_job(tmp_path / "run", [str(script), str(tmp_path), "late"], ranks=3, spares=2, faults=faults)
     assert job.status == 0, job.output + job.worker_log()
-    for rank, members in enumerate(
-        (2.0, 2.0, 1.0)
-    ):  # a group of some ranks goes on with the replacement in it
+    for rank, members in enumerate((2.0, 2.0, 1.0)):  # the subgroup keeps working with the replacement
         assert {line.values["loss"] for line in job.reports.counted(rank).values()} == {members}
-    played = logs_of(job)[:5]  # the next spare may have been started by then
-    assert [path.read_text().count("own state changes between") for path in played] == [1, 1, 1, 1, 1]
-    known = knowledge(tmp_path / "run")
+    rank_logs = logs_of(job)[:5]  # the next spare may have been started by then
+    assert [path.read_text().count("own state changes between") for path in rank_logs] == [1, 1, 1, 1, 1]
+    known = setup_values(tmp_path / "run")
     assert set(known) == {0, 1, 2}
     assert len(set(known.values())) == 1
     assert known[0].endswith(" 3000000 30.0 [0, 11, 22]")
 
 
-def test_a_hot_spare_is_turned_into_the_rank_that_it_takes_and_rehearses_without_a_trace(
+def test_hot_spare_changes_rank_and_warms_up_without_side_effects(
     tmp_path: Path,
 ) -> None:
     script = tmp_path / "script.py"
@@ -107,9 +105,9 @@ def test_a_hot_spare_is_turned_into_the_rank_that_it_takes_and_rehearses_without
     assert len(hooks) == 1, job.output
     assert hooks[0].endswith("became 0")
     logs = [path.read_text() for path in (tmp_path / "run" / "logs").glob("*.stdout")]
-    rehearsed = {line for log in logs for line in log.splitlines() if line.startswith("rehearses")}
-    assert rehearsed and "rehearses as rank 0" not in rehearsed
-    assert "rehearses" not in job.output, "what a rehearsal prints stays in the spare's own log"
+    warm_up_lines = {line for log in logs for line in log.splitlines() if line.startswith("warms up as")}
+    assert warm_up_lines and "warms up as rank 0" not in warm_up_lines
+    assert "warms up as" not in job.output, "warm-up output must stay in the spare's log"
     traces = [line.split() for line in (tmp_path / "trace").read_text().splitlines()]
     spare = str(job.reports.counted(0)[13].worker)
     assert {rank for worker, rank, _ in traces if worker == spare} == {"0"}
@@ -117,10 +115,10 @@ def test_a_hot_spare_is_turned_into_the_rank_that_it_takes_and_rehearses_without
     assert all(report.values["loss"] == 3.0 for report in job.reports.counted(0).values())
 
 
-def test_a_spare_built_with_other_groups_than_the_rank_needs_is_refused_and_a_fresh_one_serves(
+def test_hot_spare_with_mismatched_groups_is_replaced_by_a_fresh_worker(
     tmp_path: Path,
 ) -> None:
-    """Of two ranks only rank 0 has a group of its own, and a spare never rehearses as rank 0."""
+    """Only rank 0 of the two has its own group, and a spare never warms up as rank 0."""
     script = tmp_path / "script.py"
     unlike = SCRIPT.replace("[0, 1]", "[0]").replace("(0, 1)", "(0,)")
     script.write_text(
@@ -146,7 +144,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 run.protect(model=model, optimizer=optimizer)
 for step in run.steps(until=12):
     if run.rank == 1 and not run.live:
-        raise ValueError("rank 1 cannot be rehearsed")
+        raise ValueError("rank 1 cannot warm up")
     with step:
         until_s = time.monotonic() + 60
         while step.number == 6 and not seen("spares stay warm") and time.monotonic() < until_s:
@@ -159,24 +157,24 @@ for step in run.steps(until=12):
 """
 
 
-def test_spares_that_cannot_rehearse_stay_warm_and_serve_until_a_crash_is_the_scripts_own(
+def test_failed_warm_up_keeps_spares_warm_and_a_repeated_crash_ends_the_job(
     tmp_path: Path,
 ) -> None:
     script = tmp_path / "script.py"
     script.write_text(CRASHES)
     job = run_job(tmp_path / "run", [str(script), str(tmp_path / "run" / "ledger.sqlite")], ranks=2, spares=1)
     assert job.status == 139, job.output + job.worker_log()
-    assert job.worker_log().count("ValueError: rank 1 cannot be rehearsed") == 3
+    assert job.worker_log().count("ValueError: rank 1 cannot warm up") == 3
     assert job.output.count("from now on spares stay warm") == 1
     assert "the same failure at the same step for the 3. time, so it is the script's own" in job.output
     assert [generation["ranks"][1] for generation in job.ledger("generation")] == [1, 1, 1]
-    # The job ends with its traceback, though no exception was raised.
+    # The job prints the crash's traceback, although no exception was raised.
     assert job.output.count("Fatal Python error: Segmentation fault") == 3
     line = 1 + CRASHES.splitlines().index("            ctypes.string_at(0)")
     assert job.output.count(f'script.py", line {line} in <module>') == 3
 
 
-def test_a_script_that_never_reaches_its_loop_is_told_so(tmp_path: Path) -> None:
+def test_script_that_never_reaches_its_loop_gets_a_warning(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text("import keepstep\nrun = keepstep.init()\n")
     job = run_job(tmp_path / "run", [str(script)], ranks=2)
@@ -184,7 +182,7 @@ def test_a_script_that_never_reaches_its_loop_is_told_so(tmp_path: Path) -> None
     assert job.status == 0
 
 
-def test_a_script_that_cannot_be_imported_ends_the_job_with_its_traceback(tmp_path: Path) -> None:
+def test_import_error_ends_the_job_with_its_traceback(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text("import keepstep, no_such_module\nkeepstep.init()\n")
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1)
@@ -193,7 +191,7 @@ def test_a_script_that_cannot_be_imported_ends_the_job_with_its_traceback(tmp_pa
     assert job.output.count("before it reached keepstep.init()") == 1
 
 
-def test_a_spare_that_fails_its_check_while_it_waits_is_ended_and_one_on_another_slot_serves(
+def test_spare_that_fails_its_check_is_replaced_on_another_slot(
     tmp_path: Path,
 ) -> None:
     arguments = ("--parallel", "ddp", "--epochs", "9", "--until", "60", "--symmetric", "--step-s", "0.1")
@@ -211,8 +209,8 @@ def test_a_spare_that_fails_its_check_while_it_waits_is_ended_and_one_on_another
     assert [(note["about"], note["slot"]) for note in notes[3:5]] == [("spare_check", 2), ("worker", 3)]
     newest = job.ledger("generation")[-1]
     assert newest["ranks"][0] == 0
-    assert newest["ranks"][1] > 2, "the failed spare never plays a rank"
-    # The one after it failed its first check, before it could be called ready: a third slot's serves.
+    assert newest["ranks"][1] > 2, "the failed spare must never run a rank"
+    # The next spare fails its first check before it becomes ready, so a third slot is used.
     assert (
         "spare worker 3 (slot 3 of node0) failed its check and is not used: a fault was ordered" in job.output
     )

@@ -1,4 +1,4 @@
-"""Fills shared memory at some steps and empties it at others, while rank 1's record grows beyond its room."""
+"""Fill and free shared memory at fixed steps, while rank 1's state record outgrows its segment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A language model trained with the habits of nanoGPT-like scripts, and with optimizer step hooks."""
+"""A language model trained in the style of nanoGPT, with optimizer step hooks."""
 
 import math
 

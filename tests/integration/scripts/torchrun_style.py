@@ -1,4 +1,4 @@
-"""A training script with torchrun habits. Usage: torchrun_style.py FOLDER HABIT...
+"""A training script written for torchrun. Usage: torchrun_style.py FOLDER OPTION...
 
 early, late: keep the rank variables, read before or after init().
 signals: save and exit on SIGTERM, SIGUSR1 or SIGUSR2, with handlers installed before init().
@@ -18,16 +18,16 @@ import torch.distributed as dist
 import keepstep
 
 NAMES = ("LOCAL_RANK", "RANK", "GROUP_RANK", "ROLE_RANK", "CUDA_VISIBLE_DEVICES")
-folder, habits = Path(sys.argv[1]), sys.argv[2:]
+folder, options = Path(sys.argv[1]), sys.argv[2:]
 assert "RANK" in os.environ
-seen = [os.getenv(name) for name in NAMES] if "early" in habits else None
+seen = [os.getenv(name) for name in NAMES] if "early" in options else None
 received = []
-if "signals" in habits:
+if "signals" in options:
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda number, _: received.append(number))
 
 run = keepstep.init(symmetric=True)
-if "late" in habits:
+if "late" in options:
     seen = [os.environ.get(name) for name in NAMES]
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

@@ -1,4 +1,4 @@
-"""One training script for the whole matrix of failures: what it uses is chosen by flags."""
+"""The training script for the failure matrix. Flags select the features it uses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import keepstep
 
 
 class Samples(Dataset[tuple[torch.Tensor, int]]):
-    """Sample i is made from i; with `augment` it also draws from the global generator."""
+    """Sample i is derived from i. With `augment`, it also draws from the global generator."""
 
     def __init__(self, count: int, width: int, augment: bool) -> None:
         self.count, self.width, self.augment = count, width, augment
@@ -90,7 +90,7 @@ class Net(nn.Module):
 
 
 class Pipeline:
-    """Two stages, each on every second rank: half of the blocks here, the other half and the head there."""
+    """A two-stage pipeline. Even ranks have the first half of the blocks, odd ranks the rest and the head."""
 
     def __init__(self, net: Net, world: int) -> None:
         from torch.distributed.pipelining import PipelineStage, Schedule1F1B
@@ -109,7 +109,9 @@ class Pipeline:
         self.schedule = Schedule1F1B(stage, n_microbatches=4, loss_fn=lambda out, _: out.pow(2).mean())
 
     def compute(self, samples: torch.Tensor) -> torch.Tensor:
-        """All micro-batches there and back. The loss; of the first stage, which has none, its gradients' size."""
+        """Run forward and backward on all micro-batches. Return the loss, or the gradient norm on the first
+        stage.
+        """
         losses: list[torch.Tensor] = []
         if self.last:
             self.schedule.step(target=samples, losses=losses)
@@ -121,7 +123,7 @@ class Pipeline:
 
 
 def pause(permit: Path, step: int, limit_s: float = 120.0) -> None:
-    """Wait until the file's number is above `step`; what is computed does not depend on it."""
+    """Wait until the number in `permit` exceeds `step`. This does not affect the results."""
     deadline_s = time.monotonic() + limit_s
     while int(permit.read_text() or 0) <= step:
         if time.monotonic() > deadline_s:
@@ -148,36 +150,36 @@ def main() -> None:
     parser.add_argument("--overflow", action="store_true", help="the scaler skips every fifth update")
     parser.add_argument("--autocast", action="store_true")
     parser.add_argument("--clip", action="store_true")
-    parser.add_argument(
-        "--live-only", action="store_true", help="the update is another while a spare rehearses"
-    )
+    parser.add_argument("--live-only", action="store_true", help="use a different update during warm-up")
     parser.add_argument("--closure", action="store_true", help="the optimizer computes the gradients itself")
     parser.add_argument(
         "--protect",
         default="wrapped",
         choices=["wrapped", "bare", "optimizer"],
-        help="the model as it is trained, the one within its wrapper, or neither",
+        help="register the wrapped model, the inner module, or neither",
     )
     parser.add_argument(
         "--recompute",
         action="store_true",
-        help="blocks once more in backward: a lost step ends in its middle",
+        help="use activation checkpointing, so that a failed step aborts during recomputation",
     )
-    parser.add_argument("--two-optimizers", action="store_true", help="one for the head, in the same block")
     parser.add_argument(
-        "--frozen-mb", type=int, default=0, help="so much more state, which costs no computation"
+        "--two-optimizers", action="store_true", help="step a second optimizer for the head in the same block"
     )
+    parser.add_argument("--frozen-mb", type=int, default=0, help="extra state that needs no computation")
     parser.add_argument("--sparse", action="store_true", help="an embedding with a third optimizer")
     parser.add_argument("--static", action="store_true", help="DDP with static_graph=True")
     parser.add_argument("--counters", action="store_true")
-    parser.add_argument(
-        "--in-place", type=int, help="from this step on the block changes its batches themselves"
-    )
+    parser.add_argument("--in-place", type=int, help="modify batches in place from this step on")
     parser.add_argument("--no-loader", action="store_true")
     parser.add_argument("--step-s", type=float, default=0.0)
-    parser.add_argument("--slow", nargs="+", default=[], help="who takes 15%% longer for it: slot1, rank2")
-    parser.add_argument("--save-s", type=float, default=0.0, help="rank 0 saves for so long ahead of step 80")
-    parser.add_argument("--permit", type=Path, help="pause where the number in this file is reached")
+    parser.add_argument(
+        "--slow", nargs="+", default=[], help="slots or ranks with 15%% longer steps: slot1, rank2"
+    )
+    parser.add_argument(
+        "--save-s", type=float, default=0.0, help="seconds that rank 0 spends saving before step 80"
+    )
+    parser.add_argument("--permit", type=Path, help="pause before the step number in this file")
     arguments = parser.parse_args()
 
     torch.set_num_threads(1)
@@ -196,14 +198,14 @@ def main() -> None:
     shared = arguments.parallel in ("tp", "pp")
     torch.manual_seed(100 + run.rank // (2 if shared else 1))  # two ranks share samples
     parts = [net.blocks, net.head] if arguments.two_optimizers else [model]
-    fused = arguments.parallel == "hsdp"  # over sharded tensors the plain loop takes a third of a step
+    fused = arguments.parallel == "hsdp"  # the unfused loop over sharded tensors takes a third of a step
     optimizer, *others = (torch.optim.AdamW(part.parameters(), lr=1e-3, fused=fused) for part in parts)
     if net.table is not None:
         others.append(torch.optim.SparseAdam(net.table.parameters()))
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=100)
     seen: dict[str, list[tuple[int, int]]] = {"indices": []}
     history: list[int] = []
-    kinds = {"red", "green", "blue", "white", "black", "grey"}  # a replacement must walk through them alike
+    kinds = {"red", "green", "blue", "white", "black", "grey"}  # a replacement must iterate in the same order
     totals = {"batches": 0, "history": history, "kinds": kinds}
     counted = torch.zeros(1)
     protected = {"optimizer": optimizer, "scheduler": scheduler}
@@ -226,7 +228,9 @@ def main() -> None:
         steps = run.steps(loader, epochs=arguments.epochs, until=arguments.until)
 
     def compute(samples: torch.Tensor, number: int, last: bool) -> torch.Tensor:
-        """Forward and backward; the last one of a step also makes the gradients ready for the update."""
+        """Run forward and backward. The last micro-batch of a step also prepares the gradients for the
+        update.
+        """
         if pipeline is not None:
             loss = pipeline.compute(samples)
             run.report(loss=loss.item())

@@ -1,4 +1,4 @@
-"""What real scripts do besides forward, backward and update outlives kills and a move, or it is said that it does not."""
+"""Common script patterns survive kills and a migration, or Keepstep reports that they cannot."""
 
 from __future__ import annotations
 
@@ -6,31 +6,32 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import SCRIPT, ask_while_training, assert_identical, reference, run_job
-from tests.integration.migrating import moving
+from tests.integration.jobs import SCRIPT, assert_identical, reference, run_cli_while_training, run_job
+from tests.integration.paused_job import paused_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
-# Three ranks: a sum of two is the same in any order, and a half is exact.
+# Some cases use three ranks, because with two, sums are order-independent and averaging is exact.
 RANKS = {"modules": 3, "gradients": 3, "turns": 2, "loaders": 2, "compiled": 2, "sharded": 4}
-# No spare rehearses as rank 0, so each has to change its rank. The first victim's twins have done all but the update.
+# No spare warms up as rank 0, so each must change rank. At the first fault, the replicas have only the update
+# left.
 FAULTS = ("rank=0,step=9,at=gate", "rank=0,step=13,at=after_gate")
 
 
-@pytest.mark.parametrize("habits", RANKS)
-def test_two_kills_and_a_move_change_no_bit(habits: str, references: Path, tmp_path: Path) -> None:
-    arguments, ranks = (str(SCRIPT.with_name("habits.py")), habits), RANKS[habits]
-    undisturbed = reference(references, arguments, ranks)
-    with moving(tmp_path, arguments, ranks=ranks, spares=1, faults=FAULTS) as job:
+@pytest.mark.parametrize("pattern", RANKS)
+def test_two_kills_and_a_migration_match_baseline(pattern: str, references: Path, tmp_path: Path) -> None:
+    arguments, ranks = (str(SCRIPT.with_name("patterns.py")), pattern), RANKS[pattern]
+    baseline = reference(references, arguments, ranks)
+    with paused_job(tmp_path, arguments, ranks=ranks, spares=1, faults=FAULTS) as job:
         job.ready("hot")
         for held in (12, 16):
             job.permit.write_text(str(held))
             job.ready("hot", held=held)
-        code, said = ask_while_training(job.run_dir, job.permit, held, "migrate", "--rank", "0")
-        assert code == 0, said
-        job.free()
+        code, output = run_cli_while_training(job.run_dir, job.permit, held, "migrate", "--rank", "0")
+        assert code == 0, output
+        job.resume()
         ended = job.finish()
-    assert_identical(undisturbed, ended)
+    assert_identical(baseline, ended)
     assert len(ended.ledger("generation")) == 4, ended.output
     assert ended.output.count("saved the model") == ended.output.count("closed the tracker") == 1
 
@@ -65,9 +66,7 @@ ONE_MORE_GROUP = """
 """
 
 
-def test_nobody_trains_on_with_weights_that_a_broken_aside_has_left_behind(
-    references: Path, tmp_path: Path
-) -> None:
+def test_weights_modified_by_an_aborted_aside_are_not_trained_on(references: Path, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(HEAD + SWAPPED + BLOCK)
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, env={"MARK": str(tmp_path / "mark")})
@@ -76,7 +75,7 @@ def test_nobody_trains_on_with_weights_that_a_broken_aside_has_left_behind(
     assert job.ledger("incident_closed")[0]["steps_lost"] > 0
 
 
-def test_a_parameter_group_that_is_added_later_ends_protection_and_not_training(tmp_path: Path) -> None:
+def test_late_parameter_group_disables_protection_but_training_continues(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(HEAD + ONE_MORE_GROUP + BLOCK)
     job = run_job(tmp_path / "run", [str(script)], ranks=1)

@@ -12,14 +12,14 @@ import pytest
 from tests.integration.jobs import (
     SCRIPT,
     Job,
-    ask_while_training,
     assert_identical,
     environment,
     keepstep,
     reference,
+    run_cli_while_training,
     run_job,
 )
-from tests.integration.migrating import moving
+from tests.integration.paused_job import paused_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -78,13 +78,13 @@ def test_warm_spares_recover_three_failures(kind: str, references: Path, tmp_pat
 def test_job_survives_failure_and_migration(kind: str, references: Path, tmp_path: Path) -> None:
     readiness = "hot" if kind == "torchdata" else "warm"  # Accelerate reads RANK from the environment
     arguments = (STREAMING, kind, "--symmetric") if readiness == "hot" else (STREAMING, kind)
-    with moving(tmp_path, arguments, ranks=2, faults=("rank=0,step=9,at=forward",)) as job:
+    with paused_job(tmp_path, arguments, ranks=2, faults=("rank=0,step=9,at=forward",)) as job:
         job.ready(readiness)
         job.permit.write_text("12")
         job.ready(readiness, held=12)
-        code, output = ask_while_training(job.run_dir, job.permit, 12, "migrate", "--rank", "0")
+        code, output = run_cli_while_training(job.run_dir, job.permit, 12, "migrate", "--rank", "0")
         assert code == 0, output
-        job.free()
+        job.resume()
         ended = job.finish()
     assert_identical(reference(references, arguments, 2), ended)
     assert len(ended.ledger("generation")) == 3, ended.output
@@ -92,9 +92,9 @@ def test_job_survives_failure_and_migration(kind: str, references: Path, tmp_pat
 
 def test_hot_spare_with_another_ranks_shard_is_replaced(references: Path, tmp_path: Path) -> None:
     arguments = (STREAMING, "fixed-shard", "--symmetric")
-    with moving(tmp_path, arguments, ranks=2, faults=("rank=0,step=9,at=forward",)) as job:
+    with paused_job(tmp_path, arguments, ranks=2, faults=("rank=0,step=9,at=forward",)) as job:
         job.ready("hot")
-        job.free()
+        job.resume()
         ended = job.finish()
     assert_identical(reference(references, arguments, 2), ended)
     assert "it cannot become rank 0" in ended.worker_log()

@@ -1,4 +1,4 @@
-"""A thread of the script's own communicates while its steps go on: an asynchronous checkpoint is whole."""
+"""Asynchronous checkpoints stay consistent when a background thread communicates during training."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ if run.rank == 0:
     for number in (10, 30, 50):
         read = {"sum": torch.zeros(()), "weight": torch.zeros(64, 64)}
         dcp.load(read, checkpoint_id=f"{sys.argv[1]}/{number}", no_dist=True)
-        print("whole:", bool(read["weight"].sum() == read["sum"]), flush=True)
+        print("consistent:", bool(read["weight"].sum() == read["sum"]), flush=True)
 """
 
 
-def test_a_checkpoint_is_saved_while_training_goes_on(tmp_path: Path) -> None:
+def test_async_checkpoint_is_saved_during_training(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     job = run_job(tmp_path / "run", [str(script), str(tmp_path / "saved")], ranks=2)
     assert job.status == 0, job.output + job.worker_log()
-    assert job.output.count("whole: True") == 3, job.output + job.worker_log()
+    assert job.output.count("consistent: True") == 3, job.output + job.worker_log()

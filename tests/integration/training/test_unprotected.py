@@ -1,4 +1,4 @@
-"""The same script without Keepstep: it runs unchanged and says once that it is unprotected."""
+"""Without Keepstep's launcher, a script runs unchanged and warns once that it is unprotected."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tests.integration.jobs import SCRIPT, run_job
 
-# In step 4 the scaler skips the update: a step like the others.
+# The scaler skips the update in step 4, which must still count as a step.
 ARGUMENTS = ("--parallel", "ddp", "--until", "6", "--clip", "--aside", "--scaler", "--overflow")
 ARGUMENTS += ("--accumulate", "2", "--counters")
-SAID = "the script runs unprotected"
+WARNING = "the script runs unprotected"
 
 
 def run_plain(command: list[str], folder: Path) -> subprocess.CompletedProcess[str]:
@@ -25,7 +25,7 @@ def run_plain(command: list[str], folder: Path) -> subprocess.CompletedProcess[s
 def test_under_plain_python(tmp_path: Path) -> None:
     ended = run_plain([sys.executable, str(SCRIPT), *ARGUMENTS], tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.count(SAID) == 1
+    assert ended.stderr.count(WARNING) == 1
     assert "finished" in ended.stdout
     assert "rank 0 totals 12 " in ended.stdout, "six steps of two batches"
 
@@ -34,13 +34,13 @@ def test_under_torchrun(tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--standalone"]
     ended = run_plain([*torchrun, str(SCRIPT), *ARGUMENTS], tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.count(SAID) == 1
+    assert ended.stderr.count(WARNING) == 1
     assert "finished" in ended.stdout
     assert "rank 0 totals 12 " in ended.stdout, "six steps of two batches"
 
 
 def test_under_keepstep_run_with_keepstep_disabled(tmp_path: Path) -> None:
-    """Which hands the job to torchrun; here a plain replicated loop."""
+    """With KEEPSTEP_DISABLE, `keepstep run` delegates to torchrun. The script uses a plain replicated loop."""
     job = run_job(
         tmp_path / "run",
         (*ARGUMENTS, "--parallel", "plain"),
@@ -51,7 +51,7 @@ def test_under_keepstep_run_with_keepstep_disabled(tmp_path: Path) -> None:
     )
     assert job.status == 0, job.output
     logs = {f"{log.parent.name}/{log.name}": log.read_text() for log in (tmp_path / "run").rglob("*.log")}
-    assert sum(text.count(SAID) for text in logs.values()) == 1
+    assert sum(text.count(WARNING) for text in logs.values()) == 1
     assert "finished" in logs["0/stdout.log"] and "[default0]" not in job.output
 
 
@@ -61,7 +61,7 @@ import sys
 import torch
 import torch.distributed as dist
 import keepstep
-import keepstep.trainer.api  # once, for all of them
+import keepstep.trainer.api  # import once, before forking
 
 children = []
 for _ in range(5):
@@ -81,8 +81,8 @@ print([os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
 """
 
 
-def test_a_script_ends_well_though_gloo_is_slow_to_let_go_of_its_last_tensors(tmp_path: Path) -> None:
-    """Its threads run only when nobody else wants the core; PyTorch alone aborts in two of three such ends."""
+def test_script_exits_cleanly_when_gloo_releases_tensors_late(tmp_path: Path) -> None:
+    """Gloo's threads run only when the core is idle. Plain PyTorch aborts in two of three such exits."""
     (tmp_path / "lagging.py").write_text(LAGGING)
     ended = run_plain([sys.executable, "lagging.py"], tmp_path)
     assert ended.stdout == "[0, 0, 0, 0, 0]\n", ended.stderr

@@ -1,4 +1,4 @@
-"""What the library refuses, each with one clear line that says what to do; the job ends with code 2."""
+"""Unsupported usage gets a one-line error that names the fix, and the job exits with code 2."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def update():
 CAUGHT = """
 try:
 {body}
-    sys.exit("was not refused")
+    sys.exit("was not rejected")
 except UsageError as error:
     print(f"keepstep: refused: {{own_line(error.__traceback__)}}: {{error}}", file=sys.stderr)
 """
 PROTECT = "protect()\n"
 
-REFUSED = {
-    "a collective after the gate": (
+REJECTED = {
+    "a collective after the commit barrier": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "        dist.all_reduce(torch.ones(1))\n",
         "after optimizer.step() in the same block",
@@ -43,17 +43,17 @@ REFUSED = {
         "        update()\n",
         "outside a step",
     ),
-    "a collective in an aside behind the block": (
+    "a collective in an aside after the block": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "    with step.aside():\n        dist.barrier()\n",
         "at the head of the iteration",
     ),
-    "weights changed behind the block": (
+    "weights changed after the block": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "    model.weight.data.mul_(0.9)\n",
         "model.weight is changed behind `with step:`",
     ),
-    "weights changed through .data ahead of the update": (
+    "weights changed through .data before the update": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n"
         "        model.weight.data = model.weight.data * 0.9; update()\n",
         "model.weight (a parameter) is changed in place before optimizer.step()",
@@ -107,7 +107,7 @@ REFUSED = {
         "        scaler.scale(model(torch.ones(2, 4)).sum()).backward(); scaler.step(optimizer)\n",
         "GradScaler is not protected",
     ),
-    "a group that cannot be connected anew": ("dist.new_group(backend='mpi')\n", "Leave the backend out"),
+    "a group that cannot be reconnected": ("dist.new_group(backend='mpi')\n", "Leave the backend out"),
     "a backward between two updates": (
         "other = torch.optim.SGD([model.bias], lr=0.1)\nrun.protect(model=model, optimizer=optimizer, other=other)\n"
         "for step in run.steps(until=3):\n    with step:\n        update()\n"
@@ -133,7 +133,7 @@ REFUSED = {
         + "for step in run.steps(until=3):\n    with step:\n        optimizer.step(loss)\n",
         "evaluates its closure more than once",
     ),
-    "a large tensor changed before the gate": (
+    "a large tensor changed before the commit barrier": (
         "model.register_buffer('average', torch.zeros(2_000_000))\n"
         + PROTECT
         + "for step in run.steps(until=3):\n    with step:\n        model.average.add_(1.0)\n        update()\n",
@@ -144,14 +144,14 @@ REFUSED = {
         "run.steps(until=5)\n",
         "a second time",
     ),
-    "work behind a loop that has not begun": ("run.finish(print)\n", "before run.steps()"),
+    "finish before the loop": ("run.finish(print)\n", "before run.steps()"),
     "a loop without an end": (PROTECT + "run.steps()\n", "without an end"),
     "a generator as loader": (PROTECT + "run.steps(i for i in range(3))\n", "only once"),
     "protecting after the loop began": (
         PROTECT + "loop = run.steps(until=3)\nrun.protect(counters={'a': 1})\n",
         "before the loop",
     ),
-    "a record larger than the limit": (
+    "per-rank state larger than the limit": (
         "run.protect(model=model, optimizer=optimizer, per_rank={'cache': {'t': [torch.zeros(3_000_000)] * 200}})\n",
         "cache",
     ),
@@ -162,36 +162,36 @@ REFUSED = {
 }
 
 
-# A job for each, except where a refusal leaves everything as it was: there the script may catch it and be refused again.
+# Each case gets its own job, except those whose error has no side effects. One script catches these in turn.
 SHARED = (
     "a second init",
     "an object without state",
-    "a group that cannot be connected anew",
-    "work behind a loop that has not begun",
+    "a group that cannot be reconnected",
+    "finish before the loop",
     "a loop without an end",
     "a generator as loader",
 )
-JOBS = (SHARED, *((name,) for name in REFUSED if name not in SHARED))
+JOBS = (SHARED, *((name,) for name in REJECTED if name not in SHARED))
 
 
 @pytest.mark.parametrize("names", JOBS, ids="; ".join)
-def test_is_refused_with_one_clear_line(names: tuple[str, ...], tmp_path: Path) -> None:
-    """Nobody catches the last one."""
+def test_unsupported_usage_is_rejected_with_one_line(names: tuple[str, ...], tmp_path: Path) -> None:
+    """The script does not catch the last error."""
     script = tmp_path / "script.py"
-    *caught, last = (REFUSED[name][0] for name in names)
+    *caught, last = (REJECTED[name][0] for name in names)
     tried = (CAUGHT.format(body=textwrap.indent(body, "    ")) for body in caught)
     script.write_text("".join((HEAD, *tried, last)))
     job = run_job(tmp_path / "run", [str(script)], ranks=1)
     assert job.status == 2, job.output + job.worker_log()
-    refusals = [line for line in job.worker_log().splitlines() if line.startswith("keepstep: refused:")]
-    assert len(refusals) == len(names), job.worker_log()
-    for refusal, name in zip(refusals, names, strict=True):
-        assert REFUSED[name][1] in refusal
-        assert "script.py:" in refusal
-    assert sum(REFUSED[names[-1]][1] in line for line in job.output.splitlines()) == 1, job.output
+    errors = [line for line in job.worker_log().splitlines() if line.startswith("keepstep: refused:")]
+    assert len(errors) == len(names), job.worker_log()
+    for error, name in zip(errors, names, strict=True):
+        assert REJECTED[name][1] in error
+        assert "script.py:" in error
+    assert sum(REJECTED[names[-1]][1] in line for line in job.output.splitlines()) == 1, job.output
 
 
-def test_a_script_without_a_training_loop_is_told_so(tmp_path: Path) -> None:
+def test_script_without_a_training_loop_gets_a_warning(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text("import keepstep\nkeepstep.init()\n")
     job = run_job(tmp_path / "run", [str(script)], ranks=1)

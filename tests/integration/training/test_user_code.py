@@ -1,4 +1,4 @@
-"""What the script itself does: slow steps, errors of its own and of the machine, work behind the loop."""
+"""Behavior of user code: slow steps, script errors, hardware errors and work after the loop."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ import pytest
 from tests.integration.jobs import run_job
 
 
-def test_a_slow_step_is_no_death_rubbish_may_choke_user_code_and_what_comes_after_the_loop_is_done_once(
+def test_job_survives_a_slow_step_errors_in_poisoned_steps_and_a_death_in_finish(
     tmp_path: Path,
 ) -> None:
-    """Rank 1 computes for 11 s in a step (silence is suspected after 10); it dies twice, and the script chokes on the
-    rubbish of the poisoned step, which is served again: with an error, then with `sys.exit`. Rank 0 dies in what comes
-    after the loop, and its replacement does it.
+    """Rank 1 computes for 11 s in one step (a rank is suspected after 10 s), and later dies twice.
+
+    Each time, the script fails on the invalid data of the poisoned step, first with an exception and then
+    with `sys.exit`, and the step is retried. Rank 0 dies in run.finish(), and its replacement runs the
+    callback once.
     """
     script = tmp_path / "script.py"
     script.write_text(
@@ -33,7 +35,7 @@ def test_a_slow_step_is_no_death_rubbish_may_choke_user_code_and_what_comes_afte
         "        seen = [torch.zeros(1), torch.zeros(1)]\n"
         "        dist.all_gather(seen, torch.tensor([float(run.rank)]))\n"
         "        if run.live and seen[0] == seen[1]:\n"
-        "            print('choked', flush=True)\n"
+        "            print('bad gather result', flush=True)\n"
         "            if step.number > 9: sys.exit('the other rank has my number again')\n"
         "            raise ValueError('the other rank has my number')\n"
         "        loss.backward(); optimizer.step(); optimizer.zero_grad()\n"
@@ -44,7 +46,7 @@ def test_a_slow_step_is_no_death_rubbish_may_choke_user_code_and_what_comes_afte
         "    mark = pathlib.Path(sys.argv[1])\n"
         "    if not mark.exists():\n"
         "        until_s = time.monotonic() + 30\n"
-        "        while not is_over() and time.monotonic() < until_s: time.sleep(0.01)\n"  # else both are one incident
+        "        while not is_over() and time.monotonic() < until_s: time.sleep(0.01)\n"  # otherwise both deaths are one incident
         "        mark.touch(); os.kill(os.getpid(), signal.SIGKILL)\n"
         "    print('saved', model.module.weight.sum().item(), flush=True)\n"
         "run.finish(save)\n"
@@ -54,19 +56,19 @@ def test_a_slow_step_is_no_death_rubbish_may_choke_user_code_and_what_comes_afte
     arguments = [str(script), str(tmp_path / "mark"), str(tmp_path / "run" / "ledger.sqlite")]
     job = run_job(tmp_path / "run", arguments, ranks=2, spares=2, faults=faults)
     assert job.status == 0, job.output + job.worker_log()
-    *chokes, finish = job.ledger("incident_closed")
-    assert [(v["rank"], v["step"]) for choke in chokes for v in choke["victims"]] == [(1, 9), (1, 11)]
+    *poisoned, finish = job.ledger("incident_closed")
+    assert [(v["rank"], v["step"]) for incident in poisoned for v in incident["victims"]] == [(1, 9), (1, 11)]
     assert [victim["rank"] for victim in finish["victims"]] == [0]
     assert len(job.ledger("generation")) == 4
-    assert job.output.count("choked") == 2
+    assert job.output.count("bad gather result") == 2
     assert job.output.count("saved") == 1
     logs = "".join(path.read_text() for path in (job.run_dir / "logs").glob("*.stdout"))
     weights = re.findall(r"(?:saved|left with) (\S+)", logs)
-    assert len(weights) == 3 and len(set(weights)) == 1, "the replacement saved what the ranks had trained"
+    assert len(weights) == 3 and len(set(weights)) == 1, "the replacement must save the trained weights"
 
 
 def script_with(folder: Path, line: str) -> str:
-    """A script that trains, with one line more in its block."""
+    """Write a training script with `line` added to its step block, and return its path."""
     script = folder / "script.py"
     script.write_text(
         "import sys, torch, keepstep\n"
@@ -82,7 +84,7 @@ def script_with(folder: Path, line: str) -> str:
     return str(script)
 
 
-def test_an_error_of_the_script_ends_the_job_with_its_traceback_and_burns_no_spare(tmp_path: Path) -> None:
+def test_script_error_ends_the_job_with_its_traceback_without_using_a_spare(tmp_path: Path) -> None:
     script = script_with(tmp_path, "if step.number == 6 and run.rank == 1: {}['lost key']")
     job = run_job(tmp_path / "run", [script], ranks=2, spares=1)
     assert job.status == 1, job.output
@@ -95,18 +97,20 @@ def test_an_error_of_the_script_ends_the_job_with_its_traceback_and_burns_no_spa
     assert len(job.ledger("generation")) == 1
 
 
-def test_a_machines_error_that_comes_a_third_time_at_the_same_step_is_the_scripts_own(tmp_path: Path) -> None:
+def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path: Path) -> None:
     line = "if step.number == 6 and run.rank == 1: raise RuntimeError('CUDA error: of the script')"
     job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=2)
     assert job.status == 1, job.output
     assert "the same failure at the same step for the 3. time, so it is the script's own" in job.output
     assert job.output.count("keepstep: error: RuntimeError: CUDA error: of the script") == 3
-    assert "raise RuntimeError('CUDA error: of the script')" in job.output, "the line of the traceback"
+    assert "raise RuntimeError('CUDA error: of the script')" in job.output, (
+        "the traceback must show the source line"
+    )
     assert [generation["ranks"][0] for generation in job.ledger("generation")] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(
-    ("place", "line", "told"),
+    ("place", "line", "expected"),
     [
         pytest.param("setup", "if run.rank == 1: sys.exit(17)", r"rank 1: worker 1 at step 0", id="setup"),
         pytest.param("aside", "if run.rank == 1: sys.exit(17)", r"rank 1: worker 1 at step 6", id="aside"),
@@ -114,8 +118,10 @@ def test_a_machines_error_that_comes_a_third_time_at_the_same_step_is_the_script
         pytest.param("between", "sys.exit(17)", r"rank \d: worker \d at step 7", id="between"),
     ],
 )
-def test_the_scripts_own_exit_code_is_the_jobs(tmp_path: Path, place: str, line: str, told: str) -> None:
-    """With a spare: neither does one rank's exit have it replaced, nor do those of all start the script again."""
+def test_script_exit_code_becomes_the_job_exit_code(
+    tmp_path: Path, place: str, line: str, expected: str
+) -> None:
+    """Even with a spare, one rank's exit causes no replacement, and the exit of all ranks causes no restart."""
     script = tmp_path / "script.py"
     script.write_text(
         "import sys, torch, keepstep\n"
@@ -136,5 +142,5 @@ def test_the_scripts_own_exit_code_is_the_jobs(tmp_path: Path, place: str, line:
     )
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1)
     assert job.status == 17, job.output
-    assert re.search(f"the script ended itself in {told}, with code 17", job.output), job.output
+    assert re.search(f"the script ended itself in {expected}, with code 17", job.output), job.output
     assert len(job.ledger("generation")) == 1 and job.ledger("incident") == []

@@ -1,4 +1,4 @@
-"""Several agents, each a process with an address of its own, against a controller that does as it is told."""
+"""Fixtures that run several agent processes, each on its own address, against a scripted controller."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ ROOT = HERE.parent.parent.parent
 WAIT_S = 60.0
 
 
-def paths() -> str:
-    """PYTHONPATH of what is started: this checkout beside what the tests' own processes have."""
+def python_path() -> str:
+    """Return PYTHONPATH for child processes: this checkout, then the test process's own entries."""
     return os.pathsep.join([str(ROOT), os.environ["PYTHONPATH"]])
 
 
 class Nodes:
-    """A job's agents by name, and the controller's end of their connections."""
+    """A job's agents by node name, and the controller side of their connections."""
 
     def __init__(self, folder: Path, spec: dict[str, Any]) -> None:
         self.job = f"test-{secrets.token_hex(4)}"
@@ -46,14 +46,14 @@ class Nodes:
         self.events: list[Any] = []
         self.hellos: dict[str, AgentHello] = {}
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
-        self.places: dict[int, str] = {}
+        self.worker_nodes: dict[int, str] = {}
         self.generation = Generation(number=-1, ranks=())
         self._connections: dict[str, ServerConnection] = {}
         self._changed = asyncio.Condition()
         self._spec = JobSpec(
             **{
                 "job": self.job,
-                "env": {"PYTHONPATH": paths(), "KEEPSTEP_FINGERPRINT": "1"},
+                "env": {"PYTHONPATH": python_path(), "KEEPSTEP_FINGERPRINT": "1"},
                 "working_dir": str(folder),
                 "preload": os.environ.get("KEEPSTEP_PRELOAD", ""),
             }
@@ -79,7 +79,7 @@ class Nodes:
                 self._changed.notify_all()
 
     async def add(self, node: str, host: str, slots: int = 2, **settings: Any) -> None:
-        """Start a node's agent; returns when it has joined."""
+        """Start a node's agent and wait until it has joined."""
         fields = {
             "controller_url": self._url,
             "token": self.token,
@@ -90,40 +90,42 @@ class Nodes:
             "stop_grace_s": 2.0,
         }
         command = [sys.executable, str(HERE / "agent_process.py"), json.dumps(fields | settings)]
-        self.agents[node] = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": paths()})
+        self.agents[node] = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": python_path()})
         await self.until(lambda: node in self.hellos, f"the agent of {node}")
 
     async def send(self, node: str, message: Any) -> None:
-        with contextlib.suppress(Exception):  # a node that was killed hears nothing
+        with contextlib.suppress(Exception):  # the node may have been killed
             await self._connections[node].send(encode(message))
 
     async def start(self, **workers: list[int]) -> None:
-        """Start workers on nodes and wait until they park."""
+        """Start workers on nodes and wait until they are idle."""
         for node, numbers in workers.items():
             for slot, number in enumerate(numbers):
-                self.places[number] = node
+                self.worker_nodes[number] = node
                 await self.send(node, StartWorker(worker=number, node=node, slot=slot, reason="test"))
         for numbers in workers.values():
             for number in numbers:
                 await self.event(WorkerIdle, worker=number)
 
     async def announce(self, *ranks: int, lost: str = "", **fields: Any) -> Announce:
-        """The next generation; each living node's records are kept by the one after it."""
+        """Announce the next generation. Each live node is backed up by the next one."""
         number = self.generation.number + 1
         self.generation = Generation(number=number, ranks=ranks, **fields)
-        living = [node for node in self.hellos if node != lost]
+        live_nodes = [node for node in self.hellos if node != lost]
         announce = Announce(
             generation=self.generation,
             reason=f"generation {number}",
-            peers={node: self.hellos[node].peer for node in living},
-            keepers=dict(zip(living, living[1:] + living[:1], strict=True)) if len(living) > 1 else {},
+            peers={node: self.hellos[node].peer for node in live_nodes},
+            keepers=dict(zip(live_nodes, live_nodes[1:] + live_nodes[:1], strict=True))
+            if len(live_nodes) > 1
+            else {},
         )
-        for node in living:
+        for node in live_nodes:
             await self.send(node, announce)
         return announce
 
     async def event(self, kind: type, **fields: Any) -> Any:
-        """The first event of a kind with these fields, waited for."""
+        """Wait for the first event of type `kind` with these field values, and return it."""
 
         def find() -> Any:
             for event in self.events:
@@ -135,20 +137,20 @@ class Nodes:
         return find()
 
     async def until(self, condition: Any, what: str, timeout_s: float = WAIT_S) -> None:
-        """Wait for something that may announce itself by no event."""
+        """Poll `condition`, which may become true without an event."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         while not condition():
             late = asyncio.get_running_loop().time() >= deadline_s
             assert not late, f"{what}: {self.events} {self.logs()}\n{self.stacks()}"
             await asyncio.sleep(0.01)
 
-    def page(self, worker: int) -> Page:
-        """A worker's page, for reading; to be closed."""
-        folder = Path("/dev/shm") / f"keepstep-{self.job}" / self.places[worker]
+    def segment(self, worker: int) -> Page:
+        """Open a worker's shared-memory segment for reading. The caller must close it."""
+        folder = Path("/dev/shm") / f"keepstep-{self.job}" / self.worker_nodes[worker]
         return Page.open(str(folder / f"worker-{worker}.page"))
 
     def pids(self, node: str) -> list[int]:
-        """The agent of a node, its workers and all that they started."""
+        """Return the pids of a node's agent, its workers and their descendants."""
         within = f"/dev/shm/keepstep-{self.job}/{node}/"
         found = [
             pid
@@ -158,15 +160,15 @@ class Nodes:
         return [self.agents[node].pid, *found]
 
     def pid(self, worker: int) -> int:
-        """The process that leads a worker."""
+        """Return the pid of a worker's main process."""
         return next(
             pid
-            for pid in self.pids(self.places[worker])
+            for pid in self.pids(self.worker_nodes[worker])
             if procfs.environment(pid).get("KEEPSTEP_WORKER") == str(worker)
         )
 
     def kill(self, node: str) -> None:
-        """The whole node at once, without a word."""
+        """Kill all processes of a node with SIGKILL."""
         for pid in self.pids(node):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -177,7 +179,7 @@ class Nodes:
         return "\n".join(f"{path.name}: {path.read_text(errors='replace')[-2000:]}" for path in found)
 
     def stacks(self) -> str:
-        """Where the processes of all nodes stand."""
+        """Return stack dumps of the processes of all nodes."""
         command = [str(Path(sys.executable).with_name("py-spy")), "dump", "--pid"]
         return "\n".join(
             subprocess.run([*command, str(pid)], capture_output=True, text=True, timeout=20).stdout
@@ -197,15 +199,15 @@ class Nodes:
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Any:
-    """`async with nodes(**spec) as n`: no agent yet; whatever was started has ended afterwards."""
+    """Provide `async with nodes(**spec) as n`, which starts without agents and stops all processes on exit."""
 
     @asynccontextmanager
     async def start(**spec: Any) -> AsyncIterator[Nodes]:
-        made = Nodes(tmp_path, spec)
-        await made.listen()
+        instance = Nodes(tmp_path, spec)
+        await instance.listen()
         try:
-            yield made
+            yield instance
         finally:
-            await made.stop()
+            await instance.stop()
 
     return start

@@ -1,4 +1,4 @@
-"""`examples/tensorboard_logging.py`, in which rank 0 logs no step that a file does not permit yet."""
+"""Run `examples/tensorboard_logging.py`, with rank 0 pausing before it logs a step that is not yet permitted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node is killed whole: what it alone knew is on another node, and the job goes on there bit for bit."""
+"""Per-rank state is backed up on another node, so a job continues bit-identically after a node loss."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from tests.integration.jobs import DDP, SCRIPT, reference
 pytestmark = pytest.mark.integration
 
 
-def listening(pid: int) -> set[str]:
-    """The addresses at which a process listens for TCP, as hexadecimal text of the kernel's."""
+def listening_addresses(pid: int) -> set[str]:
+    """Return the addresses on which a process listens for TCP, in the hexadecimal format of /proc/net/tcp."""
     sockets = set()
     for link in Path(f"/proc/{pid}/fd").iterdir():
         try:
@@ -50,10 +50,8 @@ def is_fork_server(pid: int) -> bool:
 
 
 @pytest.mark.timeout(240)
-def test_the_record_of_a_killed_node_is_on_its_keeper_and_the_rank_goes_on_bit_for_bit(
-    nodes: Any, references: Path
-) -> None:
-    async def story() -> None:
+def test_killed_nodes_rank_is_restored_exactly_from_its_backup_node(nodes: Any, references: Path) -> None:
+    async def scenario() -> None:
         spec = {"script": str(SCRIPT), "args": (*DDP, "--step-s", "0.02"), "world_size": 2}
         async with nodes(**spec) as n:
             for number, node in enumerate(("a", "b", "c")):
@@ -61,23 +59,24 @@ def test_the_record_of_a_killed_node_is_on_its_keeper_and_the_rank_goes_on_bit_f
             assert n.hellos["b"].labels == {"rack": "b"} and n.hellos["b"].peer.startswith("127.0.0.3:")
             await n.start(a=[0], b=[1], c=[2])
             await n.announce(0, 1, fresh=True, store="a")
-            with n.page(1) as page, n.page(0) as other:
-                await n.until(lambda: page.published > 8, "8 steps")
+            with n.segment(1) as segment, n.segment(0) as other:
+                await n.until(lambda: segment.published > 8, "8 steps")
                 assert not any(isinstance(event, BackupMissed) for event in n.events)
-                # Whatever listens in a node's agent and workers does so at the node's own address.
+                # A node's agent and workers listen only on that node's address.
                 for node, address in (("a", "0200007F"), ("b", "0300007F")):
                     pids = [pid for pid in n.pids(node) if not is_fork_server(pid)]
-                    assert [listening(pid) for pid in pids] == [{address}] * 2
+                    assert [listening_addresses(pid) for pid in pids] == [{address}] * 2
 
                 n.kill("b")
                 await n.event(FailureReported, worker=0)
-                # Its newest record, as the file that a real loss would have taken with it still shows it.
-                newest = next(record for record in page.records() if record.kind == "gate")
-                question = PeerFetch(what="record", rank=1, lineage=newest.lineage)
+                # Read the newest state record from the dead node's segment, which a real node loss would
+                # destroy.
+                newest = next(record for record in segment.records() if record.kind == "gate")
+                fetch = PeerFetch(what="record", rank=1, lineage=newest.lineage)
                 peer = n.hellos["c"].peer
-                kept = await call(peer, question, token=n.token, node="test", timeout_s=10)
-                assert kept.data == newest.payload and kept.step == newest.step
-                assert kept.worker == 1 and other.step in (newest.step, newest.step - 1)
+                backup = await call(peer, fetch, token=n.token, node="test", timeout_s=10)
+                assert backup.data == newest.payload and backup.step == newest.step
+                assert backup.worker == 1 and other.step in (newest.step, newest.step - 1)
 
             await n.announce(0, 2, lost="b", store="c")
             received = await n.event(StateReceived, worker=2)
@@ -86,59 +85,60 @@ def test_the_record_of_a_killed_node_is_on_its_keeper_and_the_rank_goes_on_bit_f
             await n.event(WorkerFinished, worker=0)
             await n.event(WorkerFinished, worker=2)
 
-            undisturbed = reference(references, DDP, 2)
-            comparison = compare(undisturbed.reports, read_reports(n.run_dir))
+            baseline = reference(references, DDP, 2)
+            comparison = compare(baseline.reports, read_reports(n.run_dir))
             assert comparison.identical, f"{comparison.difference}\n{n.logs()}"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.timeout(180)
-def test_a_stopped_keeper_delays_one_step_and_its_rank_is_said_to_be_held_nowhere_else(nodes: Any) -> None:
-    async def story() -> None:
+def test_stopped_backup_node_delays_one_step_and_is_reported_once(nodes: Any) -> None:
+    async def scenario() -> None:
         spec = {"script": str(SCRIPT), "args": ("--no-loader", "--until", "100000"), "world_size": 1}
         async with nodes(**spec) as n:
             for number, node in enumerate(("a", "b")):
                 await n.add(node, f"127.0.0.{number + 2}")
             await n.start(a=[0])
             await n.announce(0, fresh=True, store="a")
-            with n.page(0) as page:
-                await n.until(lambda: page.step > 10, "10 steps")
+            with n.segment(0) as segment:
+                await n.until(lambda: segment.step > 10, "10 steps")
                 n.agents["b"].send_signal(signal.SIGSTOP)
                 missed = await n.event(BackupMissed, worker=0)
                 assert missed.reason == "b did not acknowledge them within 0.2 s"
-                step = page.step
-                await n.until(lambda: page.step > step + 20, "steps without a keeper")
+                step = segment.step
+                await n.until(lambda: segment.step > step + 20, "steps without a backup node")
                 n.agents["b"].send_signal(signal.SIGCONT)
                 await n.event(BackupRegained, worker=0)
                 assert [type(e) for e in n.events].count(BackupMissed) == 1
             await n.send("a", Release(workers=(0,)))
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.timeout(180)
-def test_no_rank_passes_a_gate_before_the_records_of_all_are_kept(nodes: Any) -> None:
-    async def story() -> None:
+def test_commit_barrier_waits_for_the_backups_of_all_ranks(nodes: Any) -> None:
+    async def scenario() -> None:
         spec = {"script": str(SCRIPT), "args": ("--no-loader", "--until", "100000"), "world_size": 2}
         async with nodes(**spec, record_ack_s=4.0) as n:
             for number, node in enumerate(("a", "b", "c")):
                 await n.add(node, f"127.0.0.{number + 2}")
             await n.start(a=[0], b=[1])
             await n.announce(0, 1, fresh=True, store="a")
-            with n.page(0) as page, n.page(1) as other:
-                await n.until(lambda: page.step > 10, "10 steps")
-                n.agents["c"].send_signal(signal.SIGSTOP)  # it keeps the records of rank 1
-                stood_s, step = 0.0, page.step
-                while stood_s < 1.5:
+            with n.segment(0) as segment, n.segment(1) as other:
+                await n.until(lambda: segment.step > 10, "10 steps")
+                n.agents["c"].send_signal(signal.SIGSTOP)  # the backup node of rank 1
+                stalled_s, step = 0.0, segment.step
+                while stalled_s < 1.5:
                     await asyncio.sleep(0.1)
-                    stood_s, step = (stood_s + 0.1, step) if page.step == step else (0.0, page.step)
-                # Rank 0's own keeper has answered, but no rank passes a gate before all records are kept.
+                    stalled_s, step = (stalled_s + 0.1, step) if segment.step == step else (0.0, segment.step)
+                # Rank 0's backup node has acknowledged, but the commit barrier waits for the backups of all
+                # ranks.
                 assert other.step == step and not any(isinstance(event, BackupMissed) for event in n.events)
                 await n.event(BackupMissed, worker=1)
-                await n.until(lambda: page.step > step, "the step without a keeper")
+                await n.until(lambda: segment.step > step, "the step without a backup node")
                 n.agents["c"].send_signal(signal.SIGCONT)
             await n.send("a", Release(workers=(0, 1)))
             await n.send("b", Release(workers=(0, 1)))
 
-    asyncio.run(story())
+    asyncio.run(scenario())

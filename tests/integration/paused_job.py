@@ -1,4 +1,4 @@
-"""A job that stands at a permit, so that a test can move and harm its ranks at steps of its choice."""
+"""A job that pauses at the step in a permit file, so that tests can migrate or kill ranks at chosen steps."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import (
     STEP_S,
     Job,
-    ask_while_training,
     command,
     environment,
     keepstep,
+    run_cli_while_training,
 )
 
-HELD, FREE = 8, 1_000_000
+HELD, UNLIMITED = 8, 1_000_000
 WAIT_S = 90.0
 
 
-class Moving:
-    """A job held before step 8 until `free`, and what can be asked of it."""
+class PausedJob:
+    """A running job that pauses before step 8 until `resume` is called."""
 
     def __init__(
         self,
@@ -70,31 +70,37 @@ class Moving:
                 if condition(self.status()):
                     return
             except (OSError, NoAnswer, UsageError, KeyError, TypeError, ValueError):
-                pass  # it is just beginning
+                pass  # the job is still starting
             assert self.process.poll() is None, f"{what}: the job has ended\n{self.output.read_text()}"
-            assert time.monotonic() < deadline_s, f"{what}: not in {WAIT_S} s\n{self.output.read_text()}"
+            assert time.monotonic() < deadline_s, (
+                f"{what}: timed out after {WAIT_S} s\n{self.output.read_text()}"
+            )
             time.sleep(0.05)
 
     def ready(self, kind: str, count: int = 1, held: int = HELD) -> None:
-        """Until `count` spares are `kind` ("": there are none) and the ranks stand at the permit."""
+        """Wait until `count` spares have readiness `kind` (empty for no spares) and the ranks reach step
+        `held`.
+        """
         self.wait_for(
             lambda s: (not kind or s["spares"][kind] >= count) and s["step"] >= held, f"{count} {kind} spares"
         )
 
-    def free(self) -> None:
-        self.permit.write_text(str(FREE))
+    def resume(self) -> None:
+        self.permit.write_text(str(UNLIMITED))
 
     def migrate(self, rank: int) -> tuple[int, str]:
-        """`keepstep migrate` while training goes on, as whoever is on call asks for it: from another machine."""
+        """Run `keepstep migrate` as from another machine while training continues. Return its exit code and
+        output.
+        """
         command = ("migrate", "--rank", str(rank))
-        told = ask_while_training(self.run_dir, self.permit, HELD, *command, elsewhere=True)
-        self.free()
-        return told
+        result = run_cli_while_training(self.run_dir, self.permit, HELD, *command, remote=True)
+        self.resume()
+        return result
 
     def step_until_switching(self, step: int, rank: int, earlier: int | None = None) -> tuple[int, int]:
-        """One step after another until the planned generation is announced, and none that could enter it.
+        """Permit single steps until the planned generation is announced, but no step that could enter it.
 
-        Returns the newest permitted step, and the worker that is to take over: another than `earlier`.
+        Return the last permitted step and the target worker, which must differ from `earlier`.
         """
         deadline_s = time.monotonic() + WAIT_S
         while time.monotonic() < deadline_s:
@@ -103,18 +109,18 @@ class Moving:
                     return step, move["target"]
             step += 1
             self.permit.write_text(str(step))
-            time.sleep(STEP_S)  # the pace of the steps, on which nothing depends
+            time.sleep(STEP_S)  # only paces the steps; correctness does not depend on it
         raise AssertionError(f"no switch in {WAIT_S} s\n{self.output.read_text()}")
 
-    def told(self, *words: str, code: int = 0) -> str:
-        """What a command of `keepstep` says of this job."""
+    def cli(self, *words: str, code: int = 0) -> str:
+        """Run a `keepstep` command on this job and return its output."""
         return keepstep(*words, "--run", str(self.run_dir), code=code)
 
     def ask(self, what: str, **body: Any) -> None:
         request(RunDirectory(self.run_dir), f"/api/{what}", body)
 
     def worker(self, number: int) -> int:
-        """The process id of a worker."""
+        """Return the pid of a worker."""
         return workers_of(self.run_dir)[number].pid
 
     def finish(self) -> Job:
@@ -122,7 +128,7 @@ class Moving:
 
 
 @contextmanager
-def moving(
+def paused_job(
     folder: Path,
     arguments: tuple[str, ...],
     *,
@@ -131,8 +137,8 @@ def moving(
     faults: tuple[str, ...] = (),
     options: tuple[str, ...] = (),
     **environ: str,
-) -> Iterator[Moving]:
-    job = Moving(folder, arguments, ranks, spares, faults, options, environ)
+) -> Iterator[PausedJob]:
+    job = PausedJob(folder, arguments, ranks, spares, faults, options, environ)
     try:
         yield job
     finally:

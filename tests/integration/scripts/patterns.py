@@ -1,4 +1,6 @@
-"""Small trainings with what real scripts do besides forward, backward and update. Each habit changes the losses."""
+"""Small jobs with patterns that real scripts use besides forward, backward and update. Each pattern affects
+the losses.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from train import pause
 import keepstep
 
 WIDTH, STEPS = 16, 72
-FIRST_LOST = 9  # the step in which test_habits.py kills first
+FIRST_LOST = 9  # the step of the first kill in test_script_patterns.py
 
 
 def steps(loader: Any = None) -> Iterator[Any]:
@@ -43,8 +45,10 @@ def backward(output: Tensor) -> None:
     run.report(loss=loss.item())
 
 
-class Moody(nn.Module):
-    """Its layers come in another order each time; it counts, has a cache that grows, and a buffer that wakes up late."""
+class StatefulModule(nn.Module):
+    """A module with random layer order, a call counter, a growing cache and a buffer that only changes in
+    later steps.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,8 +75,10 @@ class Moody(nn.Module):
 
 
 def modules() -> None:
-    """Batches made from `step.index`, two in a step; a module with a life of its own; dropout switched off for good."""
-    model = DistributedDataParallel(Moody())
+    """Train a stateful module on two batches per step, derived from `step.index`. One dropout is disabled
+    midway.
+    """
+    model = DistributedDataParallel(StatefulModule())
     optimizer = torch.optim.AdamW(model.parameters())
     run.protect(model=model, optimizer=optimizer)
     for step in steps():
@@ -86,7 +92,7 @@ def modules() -> None:
 
 
 def gradients() -> None:
-    """They are zeroed within DDP's buckets, and summed over four steps for a second optimizer."""
+    """Zero gradients in place in DDP's buckets, and accumulate them over four steps for a second optimizer."""
     net = mlp()
     model = DistributedDataParallel(net, gradient_as_bucket_view=True)
     fast, slow = torch.optim.AdamW(net[0].parameters()), torch.optim.SGD(net[3].parameters(), lr=0.1)
@@ -100,7 +106,7 @@ def gradients() -> None:
 
 
 def turns() -> None:
-    """Two models, as in a GAN: the second one's turn comes in no rehearsal."""
+    """Alternate between two models, as in a GAN. The second is never used during warm-up."""
     models = [DistributedDataParallel(mlp()) for _ in range(2)]
     optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
     run.protect(models=models, optimizers=optimizers)
@@ -114,7 +120,7 @@ def turns() -> None:
 
 @contextlib.contextmanager
 def halved(model: nn.Module) -> Iterator[None]:
-    """Other weights for a while, as an average is swapped in."""
+    """Change the weights temporarily, as when swapping in a moving average."""
     for parameter in model.parameters():
         parameter.data.mul_(0.5)
     try:
@@ -125,7 +131,7 @@ def halved(model: nn.Module) -> Iterator[None]:
 
 
 def loaders() -> None:
-    """An evaluation with a sampler and weights of its own; batches that are objects, and are changed."""
+    """Evaluate with a separate sampler and weights, and train on batch objects that are modified in place."""
     net, data, seen = mlp(), torch.randn(48, WIDTH), {"error": 0.0}
     model = DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -148,7 +154,7 @@ def loaders() -> None:
 
 
 def compiled() -> None:
-    """torch.compile around DDP, so that it meets the groups."""
+    """Compile the DDP wrapper, so that torch.compile sees the process groups."""
     model = torch.compile(DistributedDataParallel(mlp()), backend="aot_eager")
     optimizer = torch.optim.AdamW(model.parameters())
     run.protect(model=model, optimizer=optimizer)
@@ -160,7 +166,9 @@ def compiled() -> None:
 
 
 def sharded() -> None:
-    """HSDP: an evaluation ahead of the loop, a checkpoint's state at step 0, a teacher, a layer that is thawed later."""
+    """Use HSDP with an evaluation before the loop, a state dict at step 0, a teacher and a layer that is
+    unfrozen later.
+    """
     from torch.distributed.checkpoint.state_dict import get_state_dict
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -186,11 +194,11 @@ def sharded() -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
-    parser.add_argument("habits")
+    parser.add_argument("pattern")
     parser.add_argument("--permit", type=Path)
     arguments = parser.parse_args()
     run = keepstep.init(symmetric=True)
     torch.manual_seed(0)
-    globals()[arguments.habits]()
+    globals()[arguments.pattern]()
     run.finish(lambda: print("saved the model", flush=True))
     run.finish(lambda: print("closed the tracker", flush=True))

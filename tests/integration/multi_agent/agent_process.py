@@ -1,4 +1,4 @@
-"""One node's agent as a process of its own. usage: agent_process.py SETTINGS (AgentConfig's fields as JSON)"""
+"""Run one agent in its own process. Usage: agent_process.py SETTINGS (AgentConfig fields as JSON)."""
 
 from __future__ import annotations
 
