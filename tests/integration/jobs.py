@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ from keepstep.ledger.store import LedgerReader
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"
 JOB_TIMEOUT_S = 120.0
 STEP_S = 0.25
+PAUSE_LIMIT_S = 60.0
 
 # Common configurations. Tests with the same configuration and rank count share one baseline.
 STEPS = 96
@@ -61,9 +63,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class TruncatedBaseline(Job):
-    """A baseline of STEPS steps, viewed as if it had ended after `steps`. It recorded its state after every
-    step.
-    """
+    """A baseline that recorded its state after every step, viewed as if it had ended after `steps`."""
 
     steps: int
 
@@ -152,7 +152,7 @@ def remote_options(run_dir: Path, token: str = "token") -> tuple[str, ...]:
 
 
 def run_cli_while_training(
-    run_dir: Path, permit: Path, held: int, *words: str, remote: bool = False
+    run_dir: Path, permit: Path, held: int, *words: str, remote: bool = False, pause_until: str = ""
 ) -> tuple[int, str]:
     """Run a `keepstep` command that waits for migrations, and return its exit code and output.
 
@@ -161,17 +161,21 @@ def run_cli_while_training(
     Args:
         held: The number of steps permitted so far.
         remote: Connect as another machine would.
+        pause_until: Permit no step until the command has printed this text, for at most PAUSE_LIMIT_S.
     """
     target = remote_options(run_dir) if remote else ("--run", str(run_dir))
     line = [sys.executable, "-m", "keepstep", *words, *target]
     with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-        for step in itertools.count(held + 1):
-            permit.write_text(str(step))
+        steps, printed = itertools.count(held + 1), b""
+        deadline_s = time.monotonic() + PAUSE_LIMIT_S
+        while True:
+            if pause_until.encode() in printed or time.monotonic() > deadline_s:
+                permit.write_text(str(next(steps)))
             try:
                 output, _ = process.communicate(timeout=STEP_S)
                 break
-            except subprocess.TimeoutExpired:
-                continue
+            except subprocess.TimeoutExpired as timeout:
+                printed = timeout.output or b""
     return process.returncode, output
 
 

@@ -78,9 +78,7 @@ class PausedJob:
             time.sleep(0.05)
 
     def ready(self, kind: str, count: int = 1, held: int = HELD) -> None:
-        """Wait until `count` spares have readiness `kind` (empty for no spares) and the ranks reach step
-        `held`.
-        """
+        """Wait for `count` spares of readiness `kind` (empty: none) and for the ranks to reach `held`."""
         self.wait_for(
             lambda s: (not kind or s["spares"][kind] >= count) and s["step"] >= held, f"{count} {kind} spares"
         )
@@ -88,12 +86,15 @@ class PausedJob:
     def resume(self) -> None:
         self.permit.write_text(str(UNLIMITED))
 
-    def migrate(self, rank: int) -> tuple[int, str]:
-        """Run `keepstep migrate` as from another machine while training continues. Return its exit code and
-        output.
+    def migrate(self, rank: int, pause_until: str = "") -> tuple[int, str]:
+        """Run `keepstep migrate` as from another machine and return its exit code and output.
+
+        Training continues once the command has printed `pause_until`.
         """
         command = ("migrate", "--rank", str(rank))
-        result = run_cli_while_training(self.run_dir, self.permit, HELD, *command, remote=True)
+        result = run_cli_while_training(
+            self.run_dir, self.permit, HELD, *command, remote=True, pause_until=pause_until
+        )
         self.resume()
         return result
 

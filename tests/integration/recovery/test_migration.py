@@ -28,6 +28,7 @@ def migrations(job: Job) -> list[dict[str, Any]]:
     return [body for body in job.ledger("incident_closed") if body["cause"] == "migration"]
 
 
+COPY_PHASE = "copies its state; training goes on"
 PACE = ("--step-s", "0.05")
 SINGLE_RANK = ("--parallel", "plain", "--clip", "--scaler", "--augment", "--samples", "4000", "--until", "90")
 CASES = {
@@ -67,10 +68,11 @@ def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Pa
         tmp_path, arguments, ranks=ranks, spares=1 if kind else 0, KEEPSTEP_SLOTS=str(ranks + 1)
     ) as job:
         job.ready(kind)
-        code, progress = job.migrate(rank)
+        # The copy cannot finish while the job is paused, so the command's polling cannot miss that phase.
+        code, progress = job.migrate(rank, pause_until=COPY_PHASE)
         ended = job.finish()
     assert code == 0, progress + ended.output
-    assert "copies its state; training goes on" in progress or "is the target" in progress
+    assert COPY_PHASE in progress, progress
     first, then = (body["ranks"] for body in ended.ledger("generation"))
     (target,) = set(range(ranks + 1)) - set(first)
     assert then == [*first[:rank], target, *first[rank + 1 :]]
@@ -174,9 +176,7 @@ def test_source_with_an_aborted_step_sends_its_state_from_the_start_of_the_step(
 
 
 def test_state_too_large_for_one_step_is_copied_after_the_switch(references: Path, tmp_path: Path) -> None:
-    """The state is 200 MB, and the update comes a few milliseconds into each step. The step's sleep follows
-    it.
-    """
+    """The state is 200 MB, and each step reaches its update within milliseconds and sleeps after it."""
     arguments = ("--parallel", "ddp", "--frozen-mb", "200", "--no-loader", "--until", "60")
     baseline = reference(references, arguments, 1)
     with paused_job(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1) as job:
