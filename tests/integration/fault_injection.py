@@ -72,9 +72,7 @@ class ScheduledScenario:
 
 
 def schedule(scenarios: Sequence[Scenario], until: int) -> list[ScheduledScenario]:
-    """Assign consecutive bursts. The last scenario may use `step=end` (the final commit barrier) and
-    `step=last`.
-    """
+    """Assign consecutive bursts. The last one may use `step=end` (the final barrier) and `step=last`."""
     scheduled, step = [], FIRST_FAULT_STEP
     for scenario in scenarios:
         while not scenario.at(step):
@@ -127,9 +125,7 @@ class JobResult:
     def assert_recovered(
         self, name: str, *, recomputed_max: int | None = 1, lost: int = 0
     ) -> list[dict[str, Any]]:
-        """Assert that the faults hit, losses match the baseline and `lost` committed steps were lost. Return
-        the incidents.
-        """
+        """Assert that the faults hit, losses match and `lost` steps were lost. Return the incidents."""
         assert name in self.by_scenario, f"the job did not reach this scenario: {self.failure}\n{self.output}"
         outcome = self.by_scenario[name]
         struck = (
@@ -146,9 +142,7 @@ class JobResult:
         return outcome.incidents
 
     def assert_matches_baseline(self) -> None:
-        """Assert exit code 0, bit-identical losses and final state, and that no healthy worker was declared
-        dead.
-        """
+        """Assert exit code 0, bit-identical results, and that no healthy worker was declared dead."""
         assert not self.failure, f"{self.failure}\n{self.output}"
         assert not self.difference, f"{self.difference}\n{self.output}"
         assert not self.false_positives, (
@@ -266,9 +260,7 @@ def _evaluate(
 
 
 def wrong_location(strike: Strike, run_dir: Path) -> str:
-    """Return an error message if the victim's segment shows that it died at the wrong point, otherwise an
-    empty string.
-    """
+    """Return an error message if the victim died at the wrong point, otherwise an empty string."""
     left = (run_dir / "evidence").glob(f"worker-{strike.worker}-*/summary.json")
     seen = {(page["step"], page["phase"]) for page in (json.loads(path.read_text()) for path in left)}
     steps = {0, strike.fault.step} if strike.fault.at == "transfer_target" else {strike.fault.step}

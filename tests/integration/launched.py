@@ -67,9 +67,7 @@ class FakeWorkerJob:
         return self.console.read_text()
 
     def members(self) -> list[psutil.Process]:
-        """Return all live processes of this job, including the workers' children, identified by their
-        environment.
-        """
+        """Return this job's live processes, including the workers' children, found by environment."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):

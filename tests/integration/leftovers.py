@@ -53,9 +53,7 @@ class JobResources:
         assert not listening, listening
 
     def _processes(self) -> list[psutil.Process]:
-        """Return the workers, data loader processes and fork servers. They are found by environment, which
-        excludes zombies.
-        """
+        """Return the workers, loader processes and fork servers, found by environment (so no zombies)."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):

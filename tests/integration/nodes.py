@@ -74,9 +74,7 @@ def cluster(
 
 
 def permit(folder: Path, steps: int) -> None:
-    """Let the job run up to step `steps`. The file is replaced atomically, so readers never see a partial
-    write.
-    """
+    """Let the job run up to step `steps`. The permit file is replaced atomically."""
     draft = folder / "permit.draft"
     draft.write_text(str(steps))
     draft.rename(folder / "permit")

@@ -1,6 +1,4 @@
-"""Training continues while an agent or the controller is down. Failures in that time are recovered
-afterwards.
-"""
+"""Training continues while an agent or the controller is down, and failures are recovered afterwards."""
 
 from __future__ import annotations
 
@@ -175,9 +173,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
 
 
 def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Path) -> None:
-    """First drain the node with a custom signal and grace period, while there is no node to migrate its ranks
-    to.
-    """
+    """First drain the node with a custom signal and grace period, while its ranks have no target."""
     drain_options = ("--drain-signal", "USR1", "--drain-grace", "0.3")
     with cluster(
         tmp_path, ARGUMENTS, nodes=1, ranks_per_node=2, spare_nodes=0, agent_options=drain_options

@@ -89,7 +89,8 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
             job.processes[node].wait()
             job.start(node)
             job.until(
-                lambda: f"the agent of node{node} is connected again" in console(run_dir), f"node {node}"
+                lambda: f"the agent of node{node} is connected again" in console(run_dir),  # noqa: B023
+                f"node {node}",
             )
 
         # Node 0 comes back and is started with its original command.
@@ -113,9 +114,7 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
 
 
 def test_suspended_node_0_exits_when_resumed_after_failover(tmp_path: Path) -> None:
-    """Its agent must not join the new controller as a spare node, because it exits with the old controller's
-    process.
-    """
+    """Its agent must not join the new controller as a spare: it exits with the old controller."""
     permit(tmp_path, 6)
     job = Launchers(tmp_path, "abc", spares=1, options=FAST_FAILOVER)
     try:

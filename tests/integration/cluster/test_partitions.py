@@ -38,9 +38,7 @@ def commits(node: Node) -> dict[tuple[int, int], Any]:
 
 
 def assert_nothing_committed_after(job: Cluster, cut_off: Node) -> None:
-    """Assert that the partitioned workers committed at most the step in progress, with the same state as
-    their replacements.
-    """
+    """Assert that partitioned workers committed at most the current step, equal to their replacements'."""
     resumed_at = min(line.step for lines in job.reports().lines.values() for line in lines if line.generation)
     theirs = commits(cut_off)
     replacements = {
@@ -73,9 +71,7 @@ def assert_recovered_quickly(job: Cluster, node: Node, cut_s: float) -> None:
 
 
 def sleep_through_recovery(job: Cluster, node: Node) -> None:
-    """Suspend an unreachable worker until its rank is replaced, and assert that it commits nothing when
-    resumed.
-    """
+    """Suspend an unreachable worker until it is replaced. Assert that it then commits nothing."""
     workers = node.workers()
     sleeper = psutil.Process(workers[min(workers)].pid)
     sleeper.suspend()

@@ -1,6 +1,4 @@
-"""Tokens and certificates with the real commands: bad credentials get a one-line error, and jobs run over
-TLS.
-"""
+"""Authentication with the real commands: bad credentials get a one-line error, and jobs run over TLS."""
 
 from __future__ import annotations
 

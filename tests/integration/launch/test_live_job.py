@@ -42,9 +42,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
 
 def assert_readable_remotely(job: FakeWorkerJob, incident: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    """Assert the same results with the read-only token, and through a shared disk where the pid cannot be
-    checked.
-    """
+    """Assert the same results with the read-only token, and over a shared disk with a foreign pid."""
     capsys.readouterr()
 
     def cli(*command: str) -> str:

@@ -48,9 +48,7 @@ LOGGED_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")
 
 
 def signing(folder: Path) -> tuple[str, ...]:
-    """Write a key pair and return the options that sign the ledger. Without `cryptography`, return no
-    options.
-    """
+    """Write a key pair and return the options that sign the ledger (none without `cryptography`)."""
     if importlib.util.find_spec("cryptography") is None:
         return ()
     from cryptography.hazmat.primitives import serialization as form

@@ -172,4 +172,4 @@ def test_prometheus_scrapes_controller_and_agent(
     gone = re.search(r"alert: KeepstepJobGone\n +expr: (.+)", RULES.read_text())
     assert gone is not None and not prometheus.query(gone[1])
     job.kill()
-    assert until(value(gone[1]), "the alert on its end") == {"the KeepstepJobGone alert": 1.0}
+    assert until(value(gone[1]), "the KeepstepJobGone alert") == {"controller": 1.0}

@@ -86,9 +86,7 @@ def test_faulty_gpus_trigger_their_policy_actions_without_losing_steps(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One GPU overheats and later disappears, one falls off the bus, and one has an application Xid and a
-    memory error.
-    """
+    """One GPU overheats and disappears, one falls off the bus, one has application and memory Xids."""
     arguments = (*DDP, *HOT, "--step-s", "0.02")
     baseline = reference(references, arguments, 4)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)  # agents ignore faults of hidden GPUs

@@ -154,7 +154,7 @@ class SingleFailures:
             loaders=1,
         )
 
-    @pytest.mark.parametrize("moment", SINGLE_FAILURES)
+    @pytest.mark.parametrize("name", SINGLE_FAILURES)
     def test_rank_killed_at_any_point_loses_no_steps(self, name: str, result: JobResult) -> None:
         incidents = result.assert_recovered(name)
         assert {incident["resolution"] for incident in incidents} == {"rebuilt"}

@@ -1,6 +1,4 @@
-"""Common training features (accumulation, autocast, scaler, loaders, counters) recover bit-identically from
-kills.
-"""
+"""Accumulation, autocast, scalers, loaders and counters recover bit-identically from kills."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 
 BACKWARD = Scenario(name="backward", faults=("rank=1,step=+0,at=backward",), spares=2)
-AFTER_GATE = Scenario(name="after the gate", faults=("after the commit barrier",))
+AFTER_GATE = Scenario(name="after the commit barrier", faults=("rank=0,step=+0,at=after_gate",))
 AT_GATE = Scenario(  # on a step whose update is not skipped
     name="at the commit barrier", faults=("rank=0,step=+0,at=gate",), at=lambda step: step % 5 != 4
 )

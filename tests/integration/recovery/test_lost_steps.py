@@ -103,18 +103,14 @@ run.finish(lambda: print("weights", model[0].weight.to_local().sum().item(), sav
 
 @pytest.mark.parametrize("text", [REPLICATED, SHARDED], ids=["DDP", "HSDP"])
 def test_survivor_aborts_backward(tmp_path: Path, text: str) -> None:
-    """DDP reduces its only bucket at the end of backward, FSDP2 after every layer. Both must work after the
-    abort.
-    """
+    """DDP reduces once at the end of backward, FSDP2 after every layer. Both must survive the abort."""
     faulted, baseline = layers_and_weights(tmp_path, text)
     assert baseline == LAYERS
     assert LAYERS < faulted < 2 * LAYERS - 10, "the failed step's backward pass was not aborted"
 
 
 def layers_and_weights(tmp_path: Path, text: str) -> list[int]:
-    """Return how many layers rank 0 computed in the step, with and without a kill. Assert equal final
-    weights.
-    """
+    """Return rank 0's layer count in the step, with and without a kill. Assert equal final weights."""
     script = tmp_path / "script.py"
     script.write_text(text)
     outputs = []

@@ -25,9 +25,7 @@ STEPS, BATCH, CONTEXT, RATE, MOMENTUM = 200, 64, 8, 0.1, 0.9
 
 
 class Training:
-    """Predicts a byte from the previous eight. Implements momentum itself, as torch's optimizers take a
-    second to import.
-    """
+    """Predicts a byte from the previous eight. Avoids torch.optim, which takes a second to import."""
 
     def __init__(self) -> None:
         self.random = torch.Generator().manual_seed(1)

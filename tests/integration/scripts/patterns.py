@@ -1,6 +1,4 @@
-"""Small jobs with patterns that real scripts use besides forward, backward and update. Each pattern affects
-the losses.
-"""
+"""Small jobs with patterns from real training scripts. Each pattern affects the losses."""
 
 from __future__ import annotations
 
@@ -46,9 +44,7 @@ def backward(output: Tensor) -> None:
 
 
 class StatefulModule(nn.Module):
-    """A module with random layer order, a call counter, a growing cache and a buffer that only changes in
-    later steps.
-    """
+    """A module with random layer order, a call counter, a growing cache and a buffer that changes late."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,9 +71,7 @@ class StatefulModule(nn.Module):
 
 
 def modules() -> None:
-    """Train a stateful module on two batches per step, derived from `step.index`. One dropout is disabled
-    midway.
-    """
+    """Train a stateful module on two batches per step from `step.index`. Disable one dropout midway."""
     model = DistributedDataParallel(StatefulModule())
     optimizer = torch.optim.AdamW(model.parameters())
     run.protect(model=model, optimizer=optimizer)
@@ -166,9 +160,7 @@ def compiled() -> None:
 
 
 def sharded() -> None:
-    """Use HSDP with an evaluation before the loop, a state dict at step 0, a teacher and a layer that is
-    unfrozen later.
-    """
+    """Use HSDP with an early evaluation, a state dict at step 0, a teacher and a late-unfrozen layer."""
     from torch.distributed.checkpoint.state_dict import get_state_dict
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard

@@ -109,9 +109,7 @@ class Pipeline:
         self.schedule = Schedule1F1B(stage, n_microbatches=4, loss_fn=lambda out, _: out.pow(2).mean())
 
     def compute(self, samples: torch.Tensor) -> torch.Tensor:
-        """Run forward and backward on all micro-batches. Return the loss, or the gradient norm on the first
-        stage.
-        """
+        """Run all micro-batches. Return the loss, or the gradient norm on the first stage."""
         losses: list[torch.Tensor] = []
         if self.last:
             self.schedule.step(target=samples, losses=losses)
@@ -228,9 +226,7 @@ def main() -> None:
         steps = run.steps(loader, epochs=arguments.epochs, until=arguments.until)
 
     def compute(samples: torch.Tensor, number: int, last: bool) -> torch.Tensor:
-        """Run forward and backward. The last micro-batch of a step also prepares the gradients for the
-        update.
-        """
+        """Run forward and backward. The last micro-batch also prepares the gradients for the update."""
         if pipeline is not None:
             loss = pipeline.compute(samples)
             run.report(loss=loss.item())

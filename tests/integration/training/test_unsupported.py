@@ -13,7 +13,7 @@ HEAD = """
 import sys, torch, torch.distributed as dist, keepstep
 from torch import nn
 from keepstep.errors import UsageError
-from keepstep.trainer.runtime.shutdown import own_line
+from keepstep.trainer.runtime.error_origin import script_location
 run = keepstep.init(symmetric=True)
 model = nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -28,7 +28,7 @@ try:
 {body}
     sys.exit("was not rejected")
 except UsageError as error:
-    print(f"keepstep: refused: {{own_line(error.__traceback__)}}: {{error}}", file=sys.stderr)
+    print(f"keepstep: refused: {{script_location(error.__traceback__)}}: {{error}}", file=sys.stderr)
 """
 PROTECT = "protect()\n"
 
