@@ -40,7 +40,7 @@ for step in run.steps(until=14):
         if run.rank in (0, 1):
             dist.all_reduce(total, group=pair)
         if not run.live:
-            print(f"warms up as rank {run.rank}", flush=True)
+            print(f"not live as rank {run.rank}", flush=True)
         else:
             with (folder / "trace").open("a") as trace:
                 trace.write(f"{os.environ['KEEPSTEP_WORKER']} {run.rank} {step.number}\\n")
@@ -105,9 +105,9 @@ def test_hot_spare_changes_rank_and_warms_up_without_side_effects(
     assert len(hooks) == 1, job.output
     assert hooks[0].endswith("became 0")
     logs = [path.read_text() for path in (tmp_path / "run" / "logs").glob("*.stdout")]
-    warm_up_lines = {line for log in logs for line in log.splitlines() if line.startswith("warms up as")}
-    assert warm_up_lines and "warms up as rank 0" not in warm_up_lines
-    assert "warms up as" not in job.output, "warm-up output must stay in the spare's log"
+    warm_up_lines = {line for log in logs for line in log.splitlines() if line.startswith("not live as")}
+    assert warm_up_lines and "not live as rank 0" not in warm_up_lines
+    assert "not live as" not in job.output, "warm-up output must stay in the spare's log"
     traces = [line.split() for line in (tmp_path / "trace").read_text().splitlines()]
     spare = str(job.reports.counted(0)[13].worker)
     assert {rank for worker, rank, _ in traces if worker == spare} == {"0"}
