@@ -1,4 +1,4 @@
-"""Moves state between workers: memory to memory, striped from every live source, verified, without pickle."""
+"""State transfer between workers: memory to memory, striped across all live sources, without pickle."""
 
 from __future__ import annotations
 

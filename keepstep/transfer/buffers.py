@@ -1,4 +1,4 @@
-"""A CPU tensor's own memory as a memoryview, so that sockets read and write it without a copy."""
+"""Expose a CPU tensor's memory as a memoryview, for zero-copy socket I/O."""
 
 from __future__ import annotations
 
@@ -8,27 +8,29 @@ import torch
 
 
 def view(tensor: torch.Tensor, name: str = "tensor") -> memoryview:
-    """The tensor's bytes, writable, no copy; the view keeps the tensor's memory alive.
+    """Return a writable view of the tensor's bytes that keeps its storage alive.
 
-    Raises ValueError, naming `name`, when the tensor is not plain contiguous CPU memory.
+    Raises ValueError, mentioning `name`, if the tensor is not dense, contiguous CPU memory.
     """
     if is_viewable(tensor):
         return memory_of(tensor)
     if not tensor.is_cpu or tensor.layout is not torch.strided:
-        raise ValueError(f"{name}: no plain CPU memory ({tensor.device}, {tensor.layout}); stage it")
+        raise ValueError(
+            f"{name}: not a dense CPU tensor ({tensor.device}, {tensor.layout}); use a staging copy"
+        )
     raise ValueError(
-        f"{name}: not contiguous (shape {tuple(tensor.shape)}, strides {tensor.stride()}); stage it"
+        f"{name}: not contiguous (shape {tuple(tensor.shape)}, strides {tensor.stride()}); use a staging copy"
     )
 
 
 def is_viewable(tensor: torch.Tensor) -> bool:
-    """Whether `view` takes the tensor."""
+    """Return whether `view` accepts the tensor."""
     plain = tensor.is_cpu and tensor.layout is torch.strided
     return plain and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """`view` of a tensor that is known to be viewable."""
+    """Like `view`, but without checking that the tensor is viewable."""
     size = tensor.nbytes
     if size == 0:
         return memoryview(b"")

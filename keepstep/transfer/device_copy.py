@@ -53,7 +53,7 @@ class DeviceCopy:
         self._on_chunk = on_chunk
 
     def send(self, tensors: Sequence[torch.Tensor]) -> str | None:
-        """Returns None on success, or the reason why another transport must be used."""
+        """Return None on success, or the reason why another transport must be used."""
         return self._run(_SOURCE, tensors)
 
     def receive(self, tensors: Sequence[torch.Tensor]) -> str | None:

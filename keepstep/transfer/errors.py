@@ -1,4 +1,4 @@
-"""What a copy of state can end with, other than success."""
+"""State transfer errors."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from keepstep.errors import ProtectionError
 
 
 class TransferError(ProtectionError):
-    """No source could deliver: the message says which failed and why."""
+    """No source could deliver the state. The message gives the reason for each."""
 
 
 class TransferCancelledError(TransferError):
-    """The caller cancelled: a newer generation was announced while the copy ran."""
+    """The caller cancelled the transfer, because a newer generation was announced."""

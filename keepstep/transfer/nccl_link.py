@@ -62,7 +62,7 @@ def _call(name: str, *arguments: object) -> None:
 
 
 def unique_id() -> bytes:
-    """The identifier that both ranks pass to `connect`."""
+    """Return a new identifier for both ranks to pass to `connect`."""
     identifier = _UniqueId()
     _call("ncclGetUniqueId", ctypes.byref(identifier))
     return bytes(identifier)

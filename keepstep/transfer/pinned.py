@@ -34,7 +34,7 @@ class _Pool:
             self._free.put(torch.empty(CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True))
 
     @contextlib.contextmanager
-    def borrow(self, timeout_s: float) -> Iterator[torch.Tensor]:
+    def acquire(self, timeout_s: float) -> Iterator[torch.Tensor]:
         try:
             buffer = self._free.get(timeout=timeout_s)
         except queue.Empty:
@@ -85,13 +85,13 @@ class DeviceBuffer:
 
     def read(self, offset: int, into: memoryview) -> None:
         size, deadline_s = len(into), time.monotonic() + _READ_TIMEOUT_S
-        with self._pool.borrow(_READ_TIMEOUT_S) as pinned:
+        with self._pool.acquire(_READ_TIMEOUT_S) as pinned:
             self._pool.copy(pinned[:size], self.data[offset : offset + size], deadline_s)
             into[:] = memory_of(pinned)[:size]
 
     def write(self, offset: int, data: memoryview) -> None:
         size, deadline_s = len(data), time.monotonic() + _WRITE_TIMEOUT_S
-        with self._pool.borrow(_WRITE_TIMEOUT_S) as pinned:
+        with self._pool.acquire(_WRITE_TIMEOUT_S) as pinned:
             memory_of(pinned)[:size] = data
             self._pool.copy(self.data[offset : offset + size], pinned[:size], deadline_s)
 
@@ -100,7 +100,7 @@ Buffer = memoryview | DeviceBuffer
 
 
 def flat(buffer: Buffer) -> Buffer:
-    """The buffer, indexed by bytes."""
+    """Return the buffer as a flat sequence of bytes."""
     if not buffer.nbytes:
         return memoryview(b"")
     return buffer.cast("B") if isinstance(buffer, memoryview) else buffer

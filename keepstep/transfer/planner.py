@@ -1,6 +1,6 @@
-"""Which source sends which bytes: stripes over all live sources, planned again when one dies.
+"""Assign byte ranges (stripes) to sources, and reassign them when a source fails.
 
-Pure arithmetic. It knows neither tensors nor sockets: a piece is a number and a size.
+This module uses no tensors or sockets. A piece is just an index and a size.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True, slots=True)
 class Stripe:
-    """`length` bytes of piece number `piece`, from byte `offset`, to come from source number `source`."""
+    """A range of `length` bytes at `offset` in `piece`, assigned to `source`. Both are indices."""
 
     source: int
     piece: int
@@ -20,14 +20,15 @@ class Stripe:
 
 
 def plan_stripes(sizes_bytes: Sequence[int], sources: Sequence[int], chunk_bytes: int) -> list[Stripe]:
-    """Every byte of every piece exactly once, in stripes of at most `chunk_bytes`.
+    """Split all pieces into stripes of at most `chunk_bytes`, covering every byte exactly once.
 
-    Each source gets one run of neighbours, and no two differ by more than one chunk. Raises ValueError
-    (no source although there are bytes, a source named twice, a size or `chunk_bytes` out of range).
+    Each source gets one contiguous run of stripes, of about equal size.
+
+    Raises ValueError if there are bytes but no source, a source is repeated, or a size is out of range.
     """
     _check_sources(sources)
     if chunk_bytes <= 0 or any(size < 0 for size in sizes_bytes):
-        raise ValueError(f"sizes must not be negative and chunks not empty: {chunk_bytes=}")
+        raise ValueError(f"sizes must not be negative and chunk_bytes must be positive: {chunk_bytes=}")
     total = sum(sizes_bytes)
     if total and not sources:
         raise ValueError(f"{total} bytes to copy and no source")
@@ -36,16 +37,16 @@ def plan_stripes(sizes_bytes: Sequence[int], sources: Sequence[int], chunk_bytes
     for piece, size in enumerate(sizes_bytes):
         for offset in range(0, size, chunk_bytes):
             length = min(chunk_bytes, size - offset)
-            share = (2 * before + length) * len(sources) // (2 * total)  # where the stripe's middle falls
+            share = (2 * before + length) * len(sources) // (2 * total)  # by the stripe's midpoint
             stripes.append(Stripe(sources[share], piece, offset, length))
             before += length
     return stripes
 
 
 def replan(remaining: Iterable[Stripe], sources: Sequence[int]) -> list[Stripe]:
-    """The same stripes for the `sources` still alive: orphans go, largest first, to whoever has least to send.
+    """Reassign the stripes of failed sources, largest first, to the least loaded of `sources`.
 
-    A stripe whose source lives keeps it. Raises ValueError when stripes remain and no source does.
+    Stripes of live sources are unchanged. Raises ValueError if stripes remain but no source does.
     """
     _check_sources(sources)
     stripes = list(remaining)
@@ -57,12 +58,12 @@ def replan(remaining: Iterable[Stripe], sources: Sequence[int]) -> list[Stripe]:
             load[stripe.source] += stripe.length
     orphans = [index for index, stripe in enumerate(stripes) if stripe.source not in load]
     for index in sorted(orphans, key=lambda index: -stripes[index].length):
-        heir = min(load, key=lambda source: load[source])  # ties: the first in `sources`
-        load[heir] += stripes[index].length
-        stripes[index] = replace(stripes[index], source=heir)
+        least_loaded = min(load, key=lambda source: load[source])  # ties: the first in `sources`
+        load[least_loaded] += stripes[index].length
+        stripes[index] = replace(stripes[index], source=least_loaded)
     return stripes
 
 
 def _check_sources(sources: Sequence[int]) -> None:
     if len(set(sources)) != len(sources):
-        raise ValueError(f"a source is named twice: {list(sources)}")
+        raise ValueError(f"a source is listed twice: {list(sources)}")

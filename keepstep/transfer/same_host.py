@@ -1,7 +1,7 @@
-"""The memory of a source on the same machine, read without its help: it computes on, and no socket is in between.
+"""Read the memory of a source on the same host directly, while the source keeps computing.
 
-The kernel copies from process to process (process_vm_readv(2)), which it allows among processes of one user.
-Where it does not (a seccomp profile, Yama), the socket carries the bytes as it does between machines.
+This uses process_vm_readv(2), which the kernel allows between processes of one user. If seccomp or Yama
+forbids it, the transfer falls back to the socket.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-# What the kernel says where this way is closed; anything else is about the source.
-CLOSED = frozenset({errno.EPERM, errno.EACCES, errno.ENOSYS})
+# These errors mean that direct reads are forbidden. Any other error is a failure of the source.
+FORBIDDEN_ERRNOS = frozenset({errno.EPERM, errno.EACCES, errno.ENOSYS})
 _PR_SET_PTRACER = 0x59616D61
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -26,8 +26,8 @@ class _Range(ctypes.Structure):  # struct iovec
 
 
 @cache
-def process_space() -> str:
-    """Names what a process id holds for: this boot of the kernel and this PID namespace. "" when nobody knows."""
+def pid_scope() -> str:
+    """Return the scope in which pids are valid (boot ID and PID namespace), or "" if it is unknown."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"
@@ -35,40 +35,40 @@ def process_space() -> str:
         return ""
 
 
-def asking() -> dict[str, Any]:
-    """What a target says of itself, so that a source knows whether it is near."""
-    return {"space": process_space(), "pid": os.getpid()}
+def target_identity() -> dict[str, Any]:
+    """Return the target's identity, from which a source decides whether they share a host."""
+    return {"space": pid_scope(), "pid": os.getpid()}
 
 
-def described(buffers: Sequence[memoryview], target: Any) -> dict[str, Any] | None:
-    """Where a source's buffers lie, for a target that can read them there; None for any other."""
+def describe_buffers(buffers: Sequence[memoryview], target: Any) -> dict[str, Any] | None:
+    """Return the pid and buffer addresses for a same-host target, or None for any other."""
     if not isinstance(target, dict) or type(target.get("pid")) is not int:
         return None
-    if not process_space() or target.get("space") != process_space():
+    if not pid_scope() or target.get("space") != pid_scope():
         return None
-    _let_read(target["pid"])
+    _allow_reader(target["pid"])
     return {"pid": os.getpid(), "at": addresses(buffers)}
 
 
 def addresses(buffers: Sequence[memoryview]) -> list[int]:
-    """Where writable buffers lie in this process; 0 for an empty one."""
+    """Return the addresses of writable buffers, with 0 for an empty one."""
     return [ctypes.addressof(ctypes.c_char.from_buffer(data)) if len(data) else 0 for data in buffers]
 
 
-def _let_read(pid: int) -> None:
-    """Name the one process that Yama, where it guards this kernel, is to let read our memory."""
+def _allow_reader(pid: int) -> None:
+    """Allow `pid` to read this process's memory if Yama is enabled. Only one pid is allowed at a time."""
     _libc.prctl(_PR_SET_PTRACER, ctypes.c_ulong(pid), 0, 0, 0)
 
 
 def read(pid: int, address: int, into: memoryview) -> None:
-    """Fill `into` from another process. Raises OSError: its `errno` is in CLOSED where that is not allowed."""
+    """Fill `into` from another process. Raises OSError, with `errno` in `FORBIDDEN_ERRNOS` if not allowed."""
     own = addresses([into])[0]
     done = 0
     while done < len(into):
         left = len(into) - done
-        here, there = _Range(own + done, left), _Range(address + done, left)
-        count = _libc.process_vm_readv(pid, ctypes.byref(here), 1, ctypes.byref(there), 1, 0)
+        local, remote = _Range(own + done, left), _Range(address + done, left)
+        count = _libc.process_vm_readv(pid, ctypes.byref(local), 1, ctypes.byref(remote), 1, 0)
         if count <= 0:
             number = ctypes.get_errno() if count < 0 else errno.EIO
-            raise OSError(number, f"the memory of process {pid}: {os.strerror(number)}")
+            raise OSError(number, f"cannot read the memory of process {pid}: {os.strerror(number)}")
         done += count

@@ -1,7 +1,7 @@
-"""A source: lends its state's memory to targets that carry the job's token. It only ever reads.
+"""The source side of a transfer: serves state, read-only, to targets that have the job token.
 
-One daemon thread per connection; torch and the sockets release the interpreter while they copy, so the
-main thread computes on. The owner must not change a buffer between `offer` and the return of `withdraw`.
+Each connection has a daemon thread. torch and sockets release the GIL while copying, so training continues.
+The caller must not modify a buffer between `offer` and the return of `withdraw`.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from keepstep.transfer.protocol import (
     REQUEST,
     STILL_OFFERED,
     answer,
-    ask,
-    be_patient,
     is_greeting,
     read_into,
     readable,
-    shut,
+    send_json,
+    set_stall_timeout,
+    shut_down,
 )
 from keepstep.wire.address import format_address
 from keepstep.wire.framing import MAX_FRAME_BYTES
 
 GREETING_TIMEOUT_S = 5.0
-STALL_TIMEOUT_S = 60.0  # a target that takes nothing for so long is dropped
-_WATCH_INTERVAL_S = 0.5  # how often a waiting connection looks whether its peer is still there
+STALL_TIMEOUT_S = 60.0  # a target that is idle for this long is dropped
+_WATCH_INTERVAL_S = 0.5  # how often a waiting connection checks that its peer is still connected
 _DRAIN_TIMEOUT_S, _DRAIN_BYTES = 1.0, 64 << 10
 _MAX_REQUEST_BYTES = 64 << 20
 _MAX_WAIT_S = 3600.0
@@ -59,11 +59,15 @@ class _Offer:
 
 
 class StateServer:
-    """Listens on `host` (a local address, IPv4 or IPv6) and a free port, until `close`. Raises OSError.
+    """Serves offered state on a free port until `close`. The constructor raises OSError if it cannot listen.
 
-    `tls`: for connections from targets; None: without TLS. `on_note(key, step)` hears what a target says about
-    itself (`tell_source`), and `on_chunk(count)` how many chunks one was sent, 0 before the first: on threads of the
-    server's.
+    Both callbacks run on server threads.
+
+    Args:
+        host: A local IPv4 or IPv6 address.
+        tls: The server context, or None for plain TCP.
+        on_note: Called with the key and step that a target sends through `notify_source`.
+        on_chunk: Called with the number of chunks sent to one target so far, starting at 0.
     """
 
     def __init__(
@@ -98,13 +102,14 @@ class StateServer:
         threading.Thread(target=self._accept, name="keepstep-transfer", daemon=True).start()
 
     def offer(self, key: str, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
-        """Serve these bytes under `key`, to those who wait for it too.
+        """Serve `buffers` under `key`, including to targets that are already waiting.
 
-        Raises ValueError: the key is taken, the buffers do not fit the manifest, the manifest is too large.
+        Raises ValueError if the key is in use, the buffers do not match the manifest, or the manifest is too
+        large.
         """
         pieces = [flat(buffer) for buffer in buffers]
         if [buffer.nbytes for buffer in pieces] != [spec.bytes for spec in manifest.tensors]:
-            raise ValueError("the buffers' sizes are not those of the manifest")
+            raise ValueError("the buffer sizes do not match the manifest")
         text = manifest.to_json()
         if len(text) > MAX_FRAME_BYTES:
             raise ValueError(f"a manifest of {len(text)} bytes is larger than the limit of {MAX_FRAME_BYTES}")
@@ -115,32 +120,32 @@ class StateServer:
             self._changed.notify_all()
 
     def taken(self, key: str) -> bool:
-        """Whether a target has asked what is offered under `key` now: it is about to copy it, or has."""
+        """Return whether a target has fetched the manifest of the current offer under `key`."""
         with self._changed:
             offer = self._offers.get(key)
             return offer is not None and offer.taken
 
     def awaited(self, key: str) -> bool:
-        """Whether a target waits for an offer under `key` at this moment."""
+        """Return whether a target is currently waiting for an offer under `key`."""
         with self._changed:
             return self._awaited[key] > 0
 
     def withdraw(self, key: str) -> None:
-        """Serve `key` no longer. When this returns, its memory is no longer read and may change."""
+        """Stop serving `key`. Its buffers may be modified once this returns."""
         with self._changed:
             offer = self._offers.pop(key, None)
             if offer is None:
                 return
             offer.withdrawn = True
             for sock in offer.users:
-                shut(sock)  # wakes a thread that is in the middle of sending
+                shut_down(sock)  # wakes a thread that is in the middle of sending
             if not self._changed.wait_for(lambda: offer.sending == 0, timeout=GREETING_TIMEOUT_S):
                 raise InvariantError(
-                    f"{key!r} is still being sent {GREETING_TIMEOUT_S} s after its sockets were shut"
+                    f"{key!r} is still being sent {GREETING_TIMEOUT_S} s after its sockets were shut down"
                 )
 
     def close(self) -> None:
-        """Withdraw everything and close every socket; the port is free afterwards. Again: no effect."""
+        """Withdraw all offers, close all sockets and free the port. Idempotent."""
         with self._changed:
             if self._closed:
                 return
@@ -149,11 +154,11 @@ class StateServer:
             self._changed.notify_all()
         for key in keys:
             self.withdraw(key)
-        shut(self._listener)  # wakes accept(); close() alone would not
+        shut_down(self._listener)  # wakes accept(); close() alone would not
         self._listener.close()
         with self._changed:
             for sock in self._connections:
-                shut(sock)
+                shut_down(sock)
             self._changed.wait_for(lambda: not self._connections, timeout=GREETING_TIMEOUT_S)
 
     # ---- threads ------------------------------------------------------------------------------------
@@ -165,7 +170,7 @@ class StateServer:
             except OSError:
                 if self._closed:
                     return
-                time.sleep(0.05)  # out of file descriptors, say: others may be closed meanwhile
+                time.sleep(0.05)  # for example out of file descriptors, which may be temporary
                 continue
             with self._changed:
                 full = self._closed or len(self._connections) >= self._max_connections
@@ -185,14 +190,14 @@ class StateServer:
             if self._tls is not None:
                 sock = self._encrypt(sock, self._tls)
             if not is_greeting(_read_greeting(sock), self._token):
-                ask(sock, {"refused": "wrong token"})
+                send_json(sock, {"refused": "wrong token"})
                 _drain(sock)
                 return
-            question = answer(sock)
-            if question is not None:
-                self._reply(sock, question)
+            message = answer(sock)
+            if message is not None:
+                self._reply(sock, message)
         except (OSError, WireError):
-            pass  # the target is gone, or talks nonsense: its affair, and it knows
+            pass  # the target disconnected or broke the protocol, and reports that itself
         finally:
             with self._changed:
                 self._connections.discard(sock)
@@ -200,7 +205,7 @@ class StateServer:
             sock.close()
 
     def _encrypt(self, plain: socket.socket, tls: ssl.SSLContext) -> ssl.SSLSocket:
-        """Shake hands within one deadline. The plain socket is taken over by the one that is returned."""
+        """Run the TLS handshake within one deadline. The returned socket takes ownership of `plain`."""
         plain.settimeout(GREETING_TIMEOUT_S)
         sock = tls.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
         with self._changed:
@@ -216,45 +221,48 @@ class StateServer:
             raise
         return sock
 
-    def _reply(self, sock: socket.socket, question: dict[str, Any]) -> None:
-        key, wait_s, identity = question.get("key"), question.get("wait_s"), question.get("identity", "")
+    def _reply(self, sock: socket.socket, message: dict[str, Any]) -> None:
+        key, wait_s, identity = message.get("key"), message.get("wait_s"), message.get("identity", "")
         if not isinstance(key, str) or not isinstance(wait_s, (int, float)) or not isinstance(identity, str):
-            ask(sock, {"refused": "not a question of this protocol version"})
+            send_json(sock, {"refused": "invalid request for this protocol version"})
             return
-        if question.get("op") == "note":
-            held = question.get("held")
+        if message.get("op") == "note":
+            held = message.get("held")
             if self._on_note is None or not (held is None or type(held) is int):
-                ask(sock, {"refused": "nothing is noted here"})
+                send_json(sock, {"refused": "this source does not accept the notification"})
                 return
             self._on_note(key, held)
-            ask(sock, {"ready": True})
+            send_json(sock, {"ready": True})
             return
         wait_s = min(wait_s, _MAX_WAIT_S)
         with self._changed:
             self._awaited[key] += 1
         try:
-            after = question.get("after", -1)
+            after = message.get("after", -1)
             offer = self._wait_for(key, sock, wait_s, after if type(after) is int else -1)
         finally:
             with self._changed:
                 self._awaited[key] -= 1
-                self._awaited += Counter()  # forgets what nobody waits for
+                self._awaited += Counter()  # drops zero counts
         if offer is None:
-            ask(sock, {"refused": f"{key!r} was not offered within {wait_s:.1f} s"})
-        elif question.get("op") == "manifest":
+            send_json(sock, {"refused": f"{key!r} was not offered within {wait_s:.1f} s"})
+        elif message.get("op") == "manifest":
             offer.taken = True
             sock.sendall(len(offer.text).to_bytes(4, "big") + offer.text)
-        elif question.get("op") != "stream":
-            ask(sock, {"refused": "unknown operation"})
+        elif message.get("op") != "stream":
+            send_json(sock, {"refused": "unknown operation"})
         elif identity != offer.manifest.identity():
-            ask(sock, {"refused": f"{key!r} holds another state here (step {offer.manifest.step})"})
+            send_json(
+                sock,
+                {"refused": f"{key!r} has a different state on this source (step {offer.manifest.step})"},
+            )
         else:
             on_host = [buffer for buffer in offer.buffers if isinstance(buffer, memoryview)]
-            reader = question.get("near") if len(on_host) == len(offer.buffers) else None
-            self._stream(sock, offer, same_host.described(on_host, reader))
+            reader = message.get("near") if len(on_host) == len(offer.buffers) else None
+            self._stream(sock, offer, same_host.describe_buffers(on_host, reader))
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
-        """The offer under `key`, once there is one of a step beyond `after`."""
+        """Wait up to `wait_s` for an offer under `key` of a step later than `after`."""
         until = time.monotonic() + wait_s
 
         def found() -> _Offer | None:
@@ -270,8 +278,8 @@ class StateServer:
                 return offer
             if readable(sock, 0) and not socket.socket.recv(
                 sock, 1, socket.MSG_PEEK
-            ):  # below TLS: only whether it ends
-                raise ConnectionResetError("the target is gone")
+            ):  # peek below TLS, only to detect EOF
+                raise ConnectionResetError("the target disconnected")
 
     def _stream(self, sock: socket.socket, offer: _Offer, memory: dict[str, Any] | None) -> None:
         chunks = 0
@@ -281,8 +289,8 @@ class StateServer:
                 return
             offer.users.add(sock)
         try:
-            ask(sock, {"ready": True} if memory is None else {"ready": True, "memory": memory})
-            be_patient(sock, STALL_TIMEOUT_S)
+            send_json(sock, {"ready": True} if memory is None else {"ready": True, "memory": memory})
+            set_stall_timeout(sock, STALL_TIMEOUT_S)
             request = bytearray(REQUEST.size)
             while True:
                 read_into(sock, memoryview(request))
@@ -296,7 +304,7 @@ class StateServer:
                     continue
                 fits = piece < len(offer.buffers) and length <= _MAX_REQUEST_BYTES
                 if not fits or offset + length > offer.buffers[piece].nbytes:
-                    _refuse(sock, f"piece {piece} from {offset}, {length} bytes: not in this state")
+                    _reject(sock, f"piece {piece}, offset {offset}, {length} bytes: out of range")
                     return
                 with self._changed:
                     if offer.withdrawn:
@@ -329,7 +337,7 @@ def _read(buffer: Buffer, offset: int, length: int) -> memoryview:
 
 def _read_greeting(sock: socket.socket) -> bytes:
     until, received = time.monotonic() + GREETING_TIMEOUT_S, b""
-    while len(received) < GREETING_BYTES:  # one deadline for all of it: a stranger may drip
+    while len(received) < GREETING_BYTES:  # one overall deadline, since a client may send slowly
         sock.settimeout(max(until - time.monotonic(), 0.001))
         part = sock.recv(GREETING_BYTES - len(received))
         if not part:
@@ -340,7 +348,7 @@ def _read_greeting(sock: socket.socket) -> bytes:
 
 
 def _drain(sock: socket.socket) -> None:
-    # To close with unread bytes is a reset, which may overtake the answer: read on until the peer has it.
+    # Closing with unread data sends a reset, which can overtake the reply. Read until the peer closes.
     socket.socket.shutdown(sock, socket.SHUT_WR)
     until, left = time.monotonic() + _DRAIN_TIMEOUT_S, _DRAIN_BYTES
     while left > 0 and (timeout := until - time.monotonic()) > 0:
@@ -363,6 +371,6 @@ def _send_chunk(sock: socket.socket, head: bytes, data: memoryview) -> None:
     sock.sendall(data[sent - len(head) :])
 
 
-def _refuse(sock: socket.socket, reason: str) -> None:
+def _reject(sock: socket.socket, reason: str) -> None:
     text = reason.encode()[:MAX_REFUSAL_BYTES]
     sock.sendall(CHUNK.pack(REFUSED_PIECE, 0, len(text), 0) + text)

@@ -14,7 +14,7 @@ from keepstep.transfer.pinned import Buffer, DeviceBuffer
 
 
 def outgoing(tensor: torch.Tensor, name: str = "tensor") -> Buffer:
-    """The tensor's bytes for a source: its own memory, or a contiguous copy made now."""
+    """Return a source buffer for the tensor: its own memory, or a contiguous copy made now."""
     if is_viewable(tensor):
         return memory_of(tensor)
     if tensor.is_cuda:
@@ -27,7 +27,7 @@ def _is_dense_cuda(tensor: torch.Tensor) -> bool:
 
 
 class Landing:
-    """Where a target's bytes arrive: the tensors' own memory, or a staging copy until `land`."""
+    """A target's buffers: each tensor's own memory, or a staging copy until `commit`."""
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
         self.views: list[Buffer] = []
@@ -42,11 +42,11 @@ class Landing:
 
     @property
     def staged_bytes(self) -> int:
-        """Extra memory held until `land`, in bytes."""
+        """Extra memory held until `commit`, in bytes."""
         return sum(stage.nbytes for _, stage in self._staged)
 
     def land(self) -> None:
-        """Move what arrived in staging into the tensors, and let the staging go."""
+        """Copy the staged data into the tensors and free the staging copies."""
         while self._staged:
             tensor, stage = self._staged.pop()
             tensor.copy_(stage)

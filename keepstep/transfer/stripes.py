@@ -1,7 +1,7 @@
-"""Which stripes are still to come, and from whom: shared by the threads of one copy, one per source.
+"""The work queue of one transfer, shared by its per-source threads.
 
-Every stripe is in exactly one place: queued for a source, in flight from it, or arrived. An idle source
-takes work from the one with most left, so that a slow or late source delays nobody.
+Every stripe is either queued for a source, in flight, or received. An idle source steals work from the
+longest queue, so a slow or late source does not delay the transfer.
 """
 
 from __future__ import annotations
@@ -12,11 +12,14 @@ from collections.abc import Callable, Sequence
 
 from keepstep.transfer.planner import Stripe, replan
 
-MAX_SPOILT = 3  # chunks with a wrong checksum until a source is no longer trusted
+MAX_CORRUPT_CHUNKS = 3  # a source is dropped after this many wrong checksums
 
 
-class Shares:
-    """Thread-safe. Ends when all has arrived, when no source is left, or by `stop`. `on_arrival`: after each stripe."""
+class StripeQueue:
+    """Thread-safe queues of stripes, one per source. `on_arrival` is called after each received stripe.
+
+    The transfer is over when all stripes are received, no source is left, or `stop` is called.
+    """
 
     def __init__(
         self,
@@ -28,10 +31,10 @@ class Shares:
         self._changed = threading.Condition()
         self._queues: dict[int, deque[Stripe]] = {source: deque() for source in sources}
         self._in_flight: dict[int, list[Stripe]] = {source: [] for source in sources}
-        self._spoilt = dict.fromkeys(sources, 0)
+        self._corrupt_counts = dict.fromkeys(sources, 0)
         self._left = len(stripes)
         self._stopped = False
-        self.arrived_bytes = dict.fromkeys(sources, 0)
+        self.received_bytes = dict.fromkeys(sources, 0)
         self.failures: dict[int, str] = {}
         self.replanned = 0
         for stripe in stripes:
@@ -39,27 +42,29 @@ class Shares:
 
     @property
     def complete(self) -> bool:
-        """Everything has arrived."""
+        """Whether all stripes have been received."""
         return self._left == 0
 
     @property
     def over(self) -> bool:
-        """Nothing more will arrive."""
+        """Whether the transfer has ended, successfully or not."""
         return self._stopped or self._left == 0 or not self._queues
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until it is over, at most so long; whether it is."""
+        """Wait up to `timeout_s` for the transfer to end, and return whether it has."""
         with self._changed:
             return self._changed.wait_for(lambda: self.over, timeout=timeout_s)
 
     def stop(self) -> None:
-        """Hand out nothing more."""
+        """Stop handing out stripes."""
         with self._changed:
             self._stopped = True
             self._changed.notify_all()
 
     def take(self, source: int, *, wait: bool) -> Stripe | None:
-        """The next stripe to ask `source` for. None: it is over, or (not `wait`) nothing is queued now."""
+        """Return the next stripe for `source`, or None if the transfer is over or none is queued and not
+        `wait`.
+        """
         with self._changed:
             while not self.over and source in self._queues:
                 stripe = self._pop(source)
@@ -71,41 +76,41 @@ class Shares:
                 self._changed.wait()
             return None
 
-    def returned(self, source: int, stripe: Stripe) -> None:
-        """The stripe was taken and not asked for: it is the next one again."""
+    def put_back(self, source: int, stripe: Stripe) -> None:
+        """Put a stripe that was taken but not requested back at the front of its queue."""
         with self._changed:
             self._in_flight[source].remove(stripe)
             self._queues[source].appendleft(stripe)
             self._changed.notify_all()
 
-    def arrived(self, source: int, stripe: Stripe) -> None:
-        """The stripe is in place, its checksum right."""
+    def mark_received(self, source: int, stripe: Stripe) -> None:
+        """Record that the stripe is in place and verified."""
         with self._changed:
             self._in_flight[source].remove(stripe)
-            self.arrived_bytes[source] += stripe.length
+            self.received_bytes[source] += stripe.length
             self._left -= 1
             if self._left == 0:
                 self._changed.notify_all()
         self._on_arrival()
 
-    def spoilt(self, source: int, stripe: Stripe) -> bool:
-        """The stripe came with a wrong checksum: it is to come again. False: `source` is to be given up."""
+    def mark_corrupt(self, source: int, stripe: Stripe) -> bool:
+        """Requeue a stripe that had a wrong checksum. Return False if `source` should be dropped."""
         with self._changed:
             self._in_flight[source].remove(stripe)
-            self._spoilt[source] += 1
+            self._corrupt_counts[source] += 1
             others = [other for other in self._queues if other != source]
             self._queues[others[0] if others else source].appendleft(stripe)
             self._changed.notify_all()
-            return self._spoilt[source] < MAX_SPOILT
+            return self._corrupt_counts[source] < MAX_CORRUPT_CHUNKS
 
-    def lost(self, source: int, reason: str) -> None:
-        """The source sends no more: what it still owed goes to the others. After the end: no news."""
+    def drop_source(self, source: int, reason: str) -> None:
+        """Drop a source and reassign its outstanding stripes. Does nothing after `stop`."""
         with self._changed:
             if source not in self._queues or self._stopped:
                 return
-            owed = [*self._in_flight.pop(source), *self._queues.pop(source)]
+            outstanding = [*self._in_flight.pop(source), *self._queues.pop(source)]
             self.failures[source] = reason
-            if owed and self._queues:
+            if outstanding and self._queues:
                 queued = [
                     Stripe(other, stripe.piece, stripe.offset, stripe.length)
                     for other, queue in self._queues.items()
@@ -113,13 +118,13 @@ class Shares:
                 ]
                 for queue in self._queues.values():
                     queue.clear()
-                for stripe in replan(queued + owed, list(self._queues)):
+                for stripe in replan(queued + outstanding, list(self._queues)):
                     self._queues[stripe.source].append(stripe)
-                self.replanned += len(owed)
+                self.replanned += len(outstanding)
             self._changed.notify_all()
 
     def _pop(self, source: int) -> Stripe | None:
         if self._queues[source]:
             return self._queues[source].popleft()
-        richest = max(self._queues.values(), key=len)
-        return richest.pop() if richest else None
+        longest = max(self._queues.values(), key=len)
+        return longest.pop() if longest else None

@@ -1,4 +1,4 @@
-"""A source of state that kills itself when the n-th chunk is asked for: for copies.py, which says what it offers."""
+"""A source that serves the state of helpers.py and kills itself after a given number of chunks."""
 
 import os
 import signal
@@ -9,11 +9,11 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
 import keepstep.transfer.server as server_module
-from tests.unit.transfer.copies import TOKEN, offer
+from tests.unit.transfer.helpers import TOKEN, offer
 
 
 def until_death(chunks: int, exact: Callable[[memoryview], int]) -> Callable[[memoryview], int]:
-    """The checksum of so many chunks, and then the end."""
+    """Wrap the checksum function so that the process dies after `chunks` calls."""
     left = [None] * chunks
 
     def checksum(data: memoryview) -> int:

@@ -1,4 +1,4 @@
-"""Views share the tensor's memory; staging is for the others; a checksum misses nothing that it promises."""
+"""Tests for tensor views, staging, checksums and manifests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.transfer.staging import Landing, outgoing
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.int64, torch.complex64])
-def test_a_view_is_the_tensors_own_memory(dtype: torch.dtype) -> None:
+def test_view_shares_the_tensor_memory(dtype: torch.dtype) -> None:
     tensor = torch.ones(3, 5).to(dtype)
     memory = view(tensor)
     assert memory.nbytes == tensor.nbytes and memory.format == "B" and not memory.readonly
@@ -24,30 +24,30 @@ def test_a_view_is_the_tensors_own_memory(dtype: torch.dtype) -> None:
     assert not tensor.to(torch.complex64).any()
 
 
-def test_a_view_keeps_the_memory_alive() -> None:
+def test_view_keeps_the_storage_alive() -> None:
     memory = view(torch.full((1 << 16,), 7, dtype=torch.uint8))
     gc.collect()
     others = [torch.zeros(1 << 16, dtype=torch.uint8) for _ in range(20)]
     assert bytes(memory) == b"\x07" * (1 << 16) and len(others) == 20
 
 
-def test_a_view_of_a_slice_starts_where_the_slice_does() -> None:
+def test_view_of_a_slice_starts_at_its_offset() -> None:
     tensor = torch.arange(10, dtype=torch.uint8)
     assert bytes(view(tensor[3:6])) == bytes([3, 4, 5])
     assert view(torch.empty(0, 4)).nbytes == 0
     assert view(torch.tensor(1.5)).nbytes == 4
 
 
-def test_what_has_no_plain_memory_is_refused_by_name() -> None:
+def test_view_rejects_unviewable_tensors_by_name() -> None:
     with pytest.raises(ValueError, match=r"fc\.weight: not contiguous"):
         view(torch.zeros(3, 4).t(), "fc.weight")
-    with pytest.raises(ValueError, match="emb: no plain CPU memory"):
+    with pytest.raises(ValueError, match="emb: not a dense CPU tensor"):
         view(torch.eye(2).to_sparse(), "emb")
-    with pytest.raises(ValueError, match="w: no plain CPU memory"):
+    with pytest.raises(ValueError, match="w: not a dense CPU tensor"):
         view(torch.empty(2, device="meta"), "w")
 
 
-def test_staging_serves_only_what_needs_it() -> None:
+def test_only_noncontiguous_tensors_are_staged() -> None:
     plain, turned = torch.zeros(4), torch.zeros(3, 4).t()
     landing = Landing([plain, turned, torch.zeros(2, requires_grad=True)])
     assert landing.staged_bytes == turned.nbytes
@@ -77,7 +77,7 @@ LENGTHS = [
 
 
 @pytest.mark.parametrize("length", LENGTHS)
-def test_a_flipped_bit_or_two_anywhere_change_the_checksum(length: int) -> None:
+def test_checksum_detects_one_or_two_flipped_bits(length: int) -> None:
     rng = random.Random(length)
     data = bytearray(rng.randbytes(length))
     right = checksum(memoryview(data))
@@ -95,9 +95,7 @@ def test_a_flipped_bit_or_two_anywhere_change_the_checksum(length: int) -> None:
 
 
 @pytest.mark.parametrize("length", LENGTHS)
-def test_a_checksum_does_not_depend_on_the_number_of_threads(
-    length: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_checksum_is_independent_of_thread_count(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
     data = memoryview(bytearray(random.Random(length).randbytes(length)))
     found = set()
     for threads in (1, 8):
@@ -106,13 +104,13 @@ def test_a_checksum_does_not_depend_on_the_number_of_threads(
     assert len(found) == 1
 
 
-def test_moved_data_changes_the_checksum() -> None:
+def test_checksum_detects_swapped_data() -> None:
     data = bytearray(random.Random(0).randbytes(2 * BLOCK_BYTES))
     right = checksum(memoryview(data))
-    for step in (8, 1024, BLOCK_BYTES):  # neighbouring words, rows, blocks change places
+    for step in (8, 1024, BLOCK_BYTES):  # swap adjacent words, rows and blocks
         moved = data[step : 2 * step] + data[:step] + data[2 * step :]
         assert checksum(memoryview(moved)) != right
-    # a bit up in one word, the same bit down in its neighbour: the plain sum is the same
+    # Move a bit to the adjacent word, which a plain sum would miss.
     data[7] |= 0x80
     data[15] &= 0x7F
     before = checksum(memoryview(data))
@@ -126,7 +124,7 @@ def manifest() -> Manifest:
     return Manifest(tensors=specs, values=b"\x00values", step=3, lineage="ab" * 16)
 
 
-def test_a_manifest_survives_the_wire() -> None:
+def test_manifest_round_trips_through_json() -> None:
     again = Manifest.from_json(manifest().to_json())
     assert again == manifest() and again.identity() == manifest().identity()
     assert again.state_bytes == 26
@@ -148,6 +146,6 @@ def test_a_manifest_survives_the_wire() -> None:
         manifest().to_json().replace(b'"values":"', b'"values":"!'),
     ],
 )
-def test_a_malformed_manifest_is_refused(text: bytes) -> None:
+def test_malformed_manifest_is_rejected(text: bytes) -> None:
     with pytest.raises(WireError, match="manifest is malformed"):
         Manifest.from_json(text)

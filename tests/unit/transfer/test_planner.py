@@ -1,4 +1,4 @@
-"""The plan's promises: every byte exactly once, from a live source, evenly."""
+"""Tests that stripe plans cover every byte once, use only live sources and are balanced."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ chunks = st.integers(50, 3000)
 
 
 def covered(stripes: list[Stripe]) -> dict[int, int]:
-    """Bytes per piece; fails on a byte that comes twice, or is left out in the middle."""
+    """Return the bytes covered per piece, asserting that there are no overlaps or gaps."""
     ends: Counter[int] = Counter()
     for stripe in sorted(stripes, key=lambda stripe: (stripe.piece, stripe.offset)):
         assert stripe.offset == ends[stripe.piece] and stripe.length > 0
@@ -43,7 +43,7 @@ def test_every_byte_is_planned_exactly_once_in_bounded_chunks(
 
 @settings(max_examples=50)
 @given(sizes, source_sets, chunks)
-def test_sources_share_evenly_and_in_runs(sizes_bytes: list[int], sources: list[int], chunk: int) -> None:
+def test_sources_get_balanced_contiguous_runs(sizes_bytes: list[int], sources: list[int], chunk: int) -> None:
     stripes = plan_stripes(sizes_bytes, sources, chunk)
     load = loads(stripes, sources)
     assert max(load.values()) - min(load.values()) <= 2 * chunk
@@ -55,7 +55,7 @@ def test_sources_share_evenly_and_in_runs(sizes_bytes: list[int], sources: list[
 
 @settings(max_examples=50)
 @given(sizes, source_sets, chunks, st.data())
-def test_after_deaths_the_remaining_bytes_come_exactly_once_from_the_living(
+def test_replan_assigns_each_remaining_stripe_to_a_live_source(
     sizes_bytes: list[int], sources: list[int], chunk: int, data: st.DataObject
 ) -> None:
     plan = plan_stripes(sizes_bytes, sources, chunk)
@@ -69,11 +69,11 @@ def test_after_deaths_the_remaining_bytes_come_exactly_once_from_the_living(
     assert all(old == new for old, new in kept)
     before, after = loads([old for old, _ in kept], living), loads(again, living)
     gained = [source for source in living if after[source] > before[source]]
-    if gained:  # whoever took over was not busier than the least busy afterwards, up to one chunk
+    if gained:  # a source that gained work is within one chunk of the least loaded
         assert max(after[source] for source in gained) - min(after.values()) <= chunk
 
 
-def test_what_cannot_be_planned_is_refused() -> None:
+def test_invalid_plan_arguments_are_rejected() -> None:
     with pytest.raises(ValueError, match="no source"):
         plan_stripes([1], [], 10)
     with pytest.raises(ValueError, match="twice"):

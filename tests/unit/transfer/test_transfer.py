@@ -1,4 +1,4 @@
-"""Copies between real sockets and processes are whole and verified, and end when they are told to."""
+"""Tests for transfers over real sockets, including cancellation and deadlines."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from keepstep.transfer import (
     receive,
 )
 from keepstep.transfer.buffers import view
-from tests.unit.transfer.copies import (
+from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
     TOKEN,
-    between,
     copy,
     fake_source,
-    is_state,
     make_state,
     manifest_of,
+    matches_source,
+    proxy,
     serving,
     slowly,
 )
@@ -36,30 +36,30 @@ from tests.unit.transfer.copies import (
 pytestmark = pytest.mark.timeout(60)
 
 
-def test_a_copy_from_one_source_is_whole() -> None:
+def test_transfer_from_one_source_is_complete() -> None:
     sent: list[int] = []
     with serving(on_chunk=sent.append) as server:
         assert fetch_manifest(server.address, TOKEN, KEY, 5.0) == manifest_of(make_state())
         received, state = copy([server.address])
-    assert is_state(state)
+    assert matches_source(state)
     assert received.bytes == sum(SIZES) and received.sources == (server.address,) and received.replanned == 0
     assert sent == list(range(len(sent))) and len(sent) > len(SIZES)
 
 
-def test_several_sources_share_one_copy() -> None:
+def test_transfer_is_striped_across_sources() -> None:
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(serving()) for _ in range(3)]
-        addresses = [stack.enter_context(between(server.address, slowly)) for server in servers]
+        addresses = [stack.enter_context(proxy(server.address, slowly)) for server in servers]
         sent_by: set[str] = set()
-        until = time.monotonic() + 30.0  # on a busy machine one of them may come too late for a share
+        until = time.monotonic() + 30.0  # on a busy machine, a source may connect too late to get any work
         while sent_by != set(addresses):
             assert time.monotonic() < until
             received, state = copy(addresses)
-            assert is_state(state) and received.bytes == sum(SIZES)
+            assert matches_source(state) and received.bytes == sum(SIZES)
             sent_by.update(received.sources)
 
 
-def test_a_copy_over_ipv6() -> None:
+def test_transfer_over_ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -67,17 +67,17 @@ def test_a_copy_over_ipv6() -> None:
     with serving("::1") as server:
         assert server.address.startswith("[::1]:")
         assert fetch_manifest(server.address, TOKEN, KEY, 5.0).step == 7
-        assert is_state(copy([server.address])[1])
+        assert matches_source(copy([server.address])[1])
 
 
-def test_the_listener_is_on_the_given_address_only() -> None:
+def test_server_listens_only_on_the_given_address() -> None:
     with serving("127.0.0.1") as server:
         port = int(server.address.rpartition(":")[2])
         with pytest.raises(OSError):
             socket.create_connection(("127.0.0.2", port), timeout=2.0)
 
 
-def test_both_questions_wait_for_an_offer_that_comes_late() -> None:
+def test_manifest_and_stream_requests_wait_for_a_late_offer() -> None:
     with serving(key="another") as server:
 
         def offer_late() -> None:
@@ -88,13 +88,15 @@ def test_both_questions_wait_for_an_offer_that_comes_late() -> None:
         thread = threading.Thread(target=offer_late)
         thread.start()
         with serving() as early:
-            assert is_state(copy([server.address, early.address])[1])  # nobody waits for the late one
+            assert matches_source(
+                copy([server.address, early.address])[1]
+            )  # does not wait for the late source
         assert fetch_manifest(server.address, TOKEN, KEY, 10.0).values == b"values"
-        assert is_state(copy([server.address])[1])
+        assert matches_source(copy([server.address])[1])
         thread.join()
 
 
-def test_a_state_of_no_bytes_is_whole_at_once() -> None:
+def test_empty_state_completes_immediately() -> None:
     with serving() as server:
         nothing = Manifest(tensors=(TensorSpec("e", "uint8", (0,), 0),), values=b"", step=0, lineage="")
         empty = [view(torch.empty(0))]
@@ -102,7 +104,7 @@ def test_a_state_of_no_bytes_is_whole_at_once() -> None:
         assert receive([server.address], TOKEN, "empty", nothing, empty, 5.0, threading.Event()).bytes == 0
 
 
-def test_cancelling_ends_a_copy_at_once_wherever_it_stands() -> None:
+def test_cancellation_is_prompt_in_every_phase() -> None:
     silent = fake_source(lambda peer: time.sleep(5.0))
     with silent as address, serving(key="another") as server:
         for sources in ([address], [server.address], [address, server.address]):
@@ -122,7 +124,7 @@ def test_cancelling_ends_a_copy_at_once_wherever_it_stands() -> None:
             thread.join()
 
 
-def test_a_deadline_ends_a_copy_and_says_who_was_late() -> None:
+def test_deadline_error_names_the_late_source() -> None:
     with fake_source(lambda peer: time.sleep(5.0)) as address:
         begin = time.monotonic()
         with pytest.raises(TransferError, match=rf"{address}: not finished within 0.3 s"):
@@ -130,13 +132,13 @@ def test_a_deadline_ends_a_copy_and_says_who_was_late() -> None:
         assert time.monotonic() - begin < 2.0
 
 
-def test_offers_are_checked_and_closing_frees_the_port() -> None:
+def test_invalid_offers_are_rejected_and_close_frees_the_port() -> None:
     with serving() as server:
         state = make_state()
         views = [view(tensor) for tensor in state]
         with pytest.raises(ValueError, match="already offered"):
             server.offer(KEY, manifest_of(state), views)
-        with pytest.raises(ValueError, match="not those of the manifest"):
+        with pytest.raises(ValueError, match="do not match the manifest"):
             server.offer("k", manifest_of(state), views[1:])
         with pytest.raises(ValueError, match="larger than the limit"):
             server.offer("k", manifest_of(state, values=bytes(16 << 20)), views)

@@ -1,4 +1,4 @@
-"""Flipped bits, wrong tokens and nonsense on the way: found, refused, and the server goes on serving."""
+"""Tests for corrupted data, wrong tokens and malformed messages."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from keepstep.transfer import (
 )
 from keepstep.transfer.buffers import view
 from keepstep.transfer.protocol import CHUNK, CHUNK_BYTES, REQUEST, greeting
-from tests.unit.transfer.copies import (
+from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
     TOKEN,
-    between,
     copy,
     fake_source,
-    is_state,
     make_state,
     manifest_of,
+    matches_source,
+    proxy,
     serving,
 )
 
@@ -37,31 +37,31 @@ pytestmark = pytest.mark.timeout(60)
 
 
 def flip(times: int) -> Callable[[bytearray], None]:
-    """Flips one bit of `times` large parts, far from any header."""
+    """Return a function that flips one bit in each of `times` large blocks, far from any header."""
     left = [times]
 
-    def spoil(data: bytearray) -> None:
+    def corrupt(data: bytearray) -> None:
         if left[0] and len(data) > 50_000:
             left[0] -= 1
             data[len(data) // 2] ^= 16
 
-    return spoil
+    return corrupt
 
 
-def test_a_flipped_bit_on_the_way_is_found_and_the_chunk_comes_again() -> None:
-    with serving() as server, between(server.address, flip(1)) as address:
+def test_corrupted_chunk_is_requested_again() -> None:
+    with serving() as server, proxy(server.address, flip(1)) as address:
         received, state = copy([address])
-        assert is_state(state) and received.bytes == sum(SIZES)
+        assert matches_source(state) and received.bytes == sum(SIZES)
 
 
-def test_a_source_whose_bits_flip_always_is_refused() -> None:
-    with serving() as server, between(server.address, flip(1000)) as address:
-        with pytest.raises(TransferError, match=rf"{address}: several chunks came with a wrong checksum"):
+def test_source_that_always_corrupts_is_dropped() -> None:
+    with serving() as server, proxy(server.address, flip(1000)) as address:
+        with pytest.raises(TransferError, match=rf"{address}: several chunks had a wrong checksum"):
             copy([address])
-        assert is_state(copy([address, server.address])[1])
+        assert matches_source(copy([address, server.address])[1])
 
 
-def test_a_wrong_token_is_refused_before_anything_else() -> None:
+def test_wrong_token_is_rejected_before_parsing() -> None:
     with serving() as server:
         for attempt in (
             lambda: copy([server.address], token="guess"),
@@ -76,7 +76,7 @@ def test_a_wrong_token_is_refused_before_anything_else() -> None:
             assert sock.recv(200) == b""
 
 
-def test_a_wrong_key_and_another_state_are_refused_by_name() -> None:
+def test_wrong_key_or_state_is_rejected_with_the_reason() -> None:
     with serving() as server:
         with pytest.raises(TransferError, match="'other' was not offered within"):
             copy([server.address], key="other", deadline_s=2.0)
@@ -84,17 +84,17 @@ def test_a_wrong_key_and_another_state_are_refused_by_name() -> None:
             fetch_manifest(server.address, TOKEN, "other", 2.0)
         state = [tensor[:-1] if index == 3 else tensor for index, tensor in enumerate(make_state())]
         views = [view(tensor) for tensor in state]
-        with pytest.raises(TransferError, match="holds another state"):
+        with pytest.raises(TransferError, match="has a different state"):
             receive([server.address], TOKEN, KEY, manifest_of(state), views, 5.0, threading.Event())
         with pytest.raises(ValueError, match="t3: "):
             receive([server.address], TOKEN, KEY, manifest_of(make_state()), views, 5.0, threading.Event())
 
 
 @pytest.mark.parametrize("length", [0, 1, CHUNK_BYTES + 1, 2**32 - 1])
-def test_a_chunk_of_another_size_than_asked_for_is_refused(length: int) -> None:
+def test_chunk_of_unrequested_size_is_rejected(length: int) -> None:
     with (
         fake_source(lambda peer: peer.sendall(CHUNK.pack(0, 0, length, 0) + bytes(100))) as address,
-        pytest.raises(TransferError, match="which nobody asked for"),
+        pytest.raises(TransferError, match="sent an unrequested chunk"),
     ):
         copy([address])
 
@@ -109,7 +109,7 @@ def test_a_chunk_of_another_size_than_asked_for_is_refused(length: int) -> None:
         (b"\x00", "middle of a message"),
     ],
 )
-def test_an_absurd_manifest_is_refused(answer: bytes, reason: str) -> None:
+def test_invalid_manifest_reply_is_rejected(answer: bytes, reason: str) -> None:
     with (
         fake_source(lambda peer: peer.sendall(answer)) as address,
         pytest.raises(TransferError, match=reason),
@@ -117,7 +117,7 @@ def test_an_absurd_manifest_is_refused(answer: bytes, reason: str) -> None:
         fetch_manifest(address, TOKEN, KEY, 2.0)
 
 
-def test_a_target_that_asks_for_bytes_outside_the_state_gets_none() -> None:
+def test_out_of_range_request_is_rejected() -> None:
     for piece, offset, length in ((99, 0, 1), (0, 0, 4), (0, 3, 1), (3, 2**64 - 1, 2), (1, 0, 2**32 - 1)):
         with serving() as server:
             host, _, port = server.address.rpartition(":")
@@ -134,15 +134,13 @@ def test_a_target_that_asks_for_bytes_outside_the_state_gets_none() -> None:
                 assert sock.recv(19, socket.MSG_WAITALL)[4:] == b'{"ready": true}'
                 sock.sendall(REQUEST.pack(piece, offset, length))
                 head = CHUNK.unpack(sock.recv(CHUNK.size, socket.MSG_WAITALL))
-                assert head[0] == 0xFFFFFFFF and b"not in this state" in sock.recv(
-                    head[2], socket.MSG_WAITALL
-                )
+                assert head[0] == 0xFFFFFFFF and b"out of range" in sock.recv(head[2], socket.MSG_WAITALL)
                 assert sock.recv(1) == b""
 
 
 @pytest.mark.parametrize("wait_s", ["NaN", "-Infinity"])
-def test_a_target_that_waits_for_no_number_of_seconds_is_hung_up_on(wait_s: str) -> None:
-    """A wait for NaN seconds never ends and never rests: it would take the training process's interpreter."""
+def test_non_finite_wait_closes_the_connection(wait_s: str) -> None:
+    """A wait of NaN seconds would spin forever and compete with training for the GIL."""
     with serving() as server:
         host, _, port = server.address.rpartition(":")
         with socket.create_connection((host, int(port)), timeout=10) as sock:
@@ -152,7 +150,7 @@ def test_a_target_that_waits_for_no_number_of_seconds_is_hung_up_on(wait_s: str)
         assert not server.awaited("never")
 
 
-def test_nonsense_from_strangers_leaves_the_server_serving() -> None:
+def test_server_survives_random_input() -> None:
     rng = random.Random(0)
     with serving() as server:
         host, _, port = server.address.rpartition(":")
@@ -161,10 +159,10 @@ def test_nonsense_from_strangers_leaves_the_server_serving() -> None:
                 known = greeting(TOKEN) if round_number % 2 else b""
                 with contextlib.suppress(OSError):
                     sock.sendall(known + rng.randbytes(rng.randrange(200)))
-        assert is_state(copy([server.address])[1])
+        assert matches_source(copy([server.address])[1])
 
 
-def test_connections_are_bounded_and_a_place_comes_back() -> None:
+def test_connection_limit_is_enforced_until_a_client_disconnects() -> None:
     with serving(max_connections=2) as server:
         host, _, port = server.address.rpartition(":")
         holders = [socket.create_connection((host, int(port)), timeout=10) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""Sources that die, fall silent or take their memory back: the copy goes on without them, or names them."""
+"""Tests for sources that die, stall or withdraw their offer."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from keepstep.transfer import (
     fetch_manifest,
 )
 from keepstep.transfer.protocol import REQUEST
-from tests.unit.transfer.copies import (
+from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
     TOKEN,
-    between,
     copy,
     fake_source,
-    is_state,
+    matches_source,
     offer,
+    proxy,
     serving,
     source_process,
 )
@@ -31,10 +31,10 @@ from tests.unit.transfer.copies import (
 pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("nursery")]
 
 
-def test_a_source_killed_in_mid_copy_is_replaced_by_the_living_one() -> None:
+def test_live_source_takes_over_from_one_killed_mid_transfer() -> None:
     with source_process(chunks_until_death=2) as (address, process), serving(key="another") as server:
 
-        def offer_then() -> None:  # else it might have sent everything before the other one is asked thrice
+        def offer_then() -> None:  # otherwise it could finish before the other source's third chunk
             assert process.wait(10) == -signal.SIGKILL
             offer(server)
 
@@ -43,18 +43,18 @@ def test_a_source_killed_in_mid_copy_is_replaced_by_the_living_one() -> None:
         received, state = copy([address, server.address])
         late.join()
         assert process.wait(10) == -signal.SIGKILL
-    assert is_state(state)
+    assert matches_source(state)
     assert received.bytes == sum(SIZES) and received.replanned >= 1 and server.address in received.sources
 
 
-def test_the_last_source_killed_in_mid_copy_is_named_with_the_reason() -> None:
+def test_error_names_the_last_source_if_it_is_killed() -> None:
     with source_process(chunks_until_death=2) as (address, process):
         with pytest.raises(TransferError, match=rf"{address}: closed the connection"):
             copy([address])
         assert process.wait(10) == -signal.SIGKILL
 
 
-def test_a_source_that_is_not_there_is_named() -> None:
+def test_error_names_an_unreachable_source() -> None:
     gone = socket.create_server(("127.0.0.1", 0))
     address = f"127.0.0.1:{gone.getsockname()[1]}"
     gone.close()
@@ -63,14 +63,14 @@ def test_a_source_that_is_not_there_is_named() -> None:
     with pytest.raises(TransferError, match=rf"{address}: .*refused"):
         fetch_manifest(address, TOKEN, KEY, 2.0)
     with serving() as server:
-        assert is_state(copy([address, server.address])[1])
+        assert matches_source(copy([address, server.address])[1])
     with pytest.raises(TransferError, match="not an address"):
         copy(["nonsense"])
     with pytest.raises(TransferError, match="no source"):
         copy([])
 
 
-def test_who_waits_for_a_silent_sources_manifest_can_be_called_off() -> None:
+def test_manifest_wait_on_a_stalled_source_can_be_cancelled() -> None:
     asked, cancelled = threading.Event(), threading.Event()
     with fake_source(lambda peer: (asked.set(), time.sleep(30.0))) as address:
         threading.Thread(target=lambda: (asked.wait(10), cancelled.set())).start()
@@ -80,7 +80,7 @@ def test_who_waits_for_a_silent_sources_manifest_can_be_called_off() -> None:
         assert asked.is_set() and time.monotonic() - began_s < 10
 
 
-def test_a_source_that_falls_silent_loses_its_share() -> None:
+def test_stripes_of_a_stalled_source_are_reassigned() -> None:
     asked = threading.Event()
     silent = fake_source(lambda peer: (peer.recv(REQUEST.size), asked.set(), time.sleep(3.0)))
     with silent as address, serving(key="another") as server:
@@ -93,14 +93,14 @@ def test_a_source_that_falls_silent_loses_its_share() -> None:
         thread.start()
         begin = time.monotonic()
         received, state = copy([address, server.address], stall_s=0.3)
-        assert is_state(state) and received.sources == (server.address,)
+        assert matches_source(state) and received.sources == (server.address,)
         assert received.replanned >= 1 and time.monotonic() - begin < 2.5
-        with pytest.raises(TransferError, match="sent nothing for too long"):
+        with pytest.raises(TransferError, match=rf"{address}: timed out"):
             copy([address], stall_s=0.3)
         thread.join()
 
 
-def test_withdrawn_memory_is_no_longer_read_and_the_copy_fails() -> None:
+def test_withdrawing_the_offer_fails_the_transfer() -> None:
     with serving() as server:
         under_way = threading.Event()
 
@@ -110,7 +110,7 @@ def test_withdrawn_memory_is_no_longer_read_and_the_copy_fails() -> None:
                 time.sleep(0.05)
 
         outcome: list[str] = []
-        with between(server.address, crawl) as address:
+        with proxy(server.address, crawl) as address:
 
             def run() -> None:
                 try:

@@ -1,4 +1,4 @@
-"""Real sources and targets of a copy: in this process, in another one that dies, and with a spoiler between."""
+"""Sources, targets and proxies for the transfer tests."""
 
 from __future__ import annotations
 
@@ -95,13 +95,13 @@ def copy(
         assert not left, "a thread may still write into the target's memory"
 
 
-def is_state(state: Sequence[torch.Tensor]) -> bool:
+def matches_source(state: Sequence[torch.Tensor]) -> bool:
     return all(map(torch.equal, state, make_state()))
 
 
 @contextlib.contextmanager
 def source_process(chunks_until_death: int) -> Iterator[tuple[str, subprocess.Popen[str]]]:
-    """A source that kills itself by SIGKILL when the n-th chunk is asked for."""
+    """Start a source process that sends `chunks_until_death` chunks and then kills itself."""
     command, pipe = [sys.executable, str(DYING), str(chunks_until_death)], subprocess.PIPE
     with subprocess.Popen(
         command, stdin=pipe, stdout=pipe, text=True, env={**os.environ, **WITH_TORCH}
@@ -114,8 +114,8 @@ def source_process(chunks_until_death: int) -> Iterator[tuple[str, subprocess.Po
 
 
 @contextlib.contextmanager
-def between(address: str, spoil: Callable[[bytearray], None]) -> Iterator[str]:
-    """A proxy that lets `spoil` change what the source sends, part by part."""
+def proxy(address: str, corrupt: Callable[[bytearray], None]) -> Iterator[str]:
+    """Run a proxy that passes each block from the source through `corrupt`."""
     listener = socket.create_server(("127.0.0.1", 0))
     host, _, port = address.rpartition(":")
     sockets: list[socket.socket] = [listener]
@@ -138,7 +138,7 @@ def between(address: str, spoil: Callable[[bytearray], None]) -> Iterator[str]:
                 far = socket.create_connection((host, int(port)))
                 sockets.extend((near, far))
                 threading.Thread(target=pump, args=(near, far, None), daemon=True).start()
-                threading.Thread(target=pump, args=(far, near, spoil), daemon=True).start()
+                threading.Thread(target=pump, args=(far, near, corrupt), daemon=True).start()
 
     threading.Thread(target=accept, daemon=True).start()
     try:
@@ -156,7 +156,7 @@ def slowly(data: bytearray) -> None:
 
 @contextlib.contextmanager
 def fake_source(behave: Callable[[socket.socket], object]) -> Iterator[str]:
-    """A peer that knows the protocol's beginning, then does as it likes."""
+    """Run a source that accepts the greeting and request, and then calls `behave`."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
