@@ -1,8 +1,9 @@
-"""What a step pays for another node's word that it keeps the record: two agents, one rank each, on loopback.
+"""Per-step cost of waiting for the backup node to acknowledge the state record.
 
-The time is taken inside the rank, around sending the record and waiting at the gate for the acknowledgement:
-all that the step gains over the same step with one node. On loopback there is no network's round trip in it,
-but both agents, both ranks and the controller share the machine's cores, so it is mostly other processes' turns.
+Two agents run one rank each, on loopback. The rank times sending the record and waiting for the
+acknowledgement at the commit barrier, which is all that a second node adds to a step. Loopback has no network
+round trip, but both agents, both ranks and the controller share the cores, so the result is mostly scheduling
+delay.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 
 JOB = Path(__file__).resolve().parent / "acknowledgement_job.py"
 HOSTS = ("127.0.0.2", "127.0.0.3")
-LEFT_OUT_STEPS = 20
+WARM_UP_STEPS = 20
 LIMIT_S = 180.0
 
 
@@ -38,7 +39,7 @@ class Acknowledgement:
 
 
 def measure(quick: bool) -> Acknowledgement:
-    """Run the job. Raises RuntimeError, with the end of the output, when it fails."""
+    """Run the job. Raise RuntimeError with the tail of its output if it fails."""
     steps = 200 if quick else 1500
     with tempfile.TemporaryDirectory(prefix="keepstep-ack-") as name:
         folder = Path(name)
@@ -67,7 +68,7 @@ def measure(quick: bool) -> Acknowledgement:
                 if job.wait(LIMIT_S) != 0:
                     output = (folder / f"{rank}.txt").read_text(errors="replace").splitlines()[-15:]
                     raise RuntimeError(
-                        f"node {rank} of the job ended with {job.returncode}:\n" + "\n".join(output)
+                        f"node {rank} exited with code {job.returncode}:\n" + "\n".join(output)
                     )
         finally:
             for job in jobs:
@@ -75,11 +76,11 @@ def measure(quick: bool) -> Acknowledgement:
                     job.terminate()
                     job.wait(60)
         found = json.loads(result.read_text())
-    spent = sorted(found["spent_s"][LEFT_OUT_STEPS:])
+    spent = sorted(found["spent_s"][WARM_UP_STEPS:])
     return Acknowledgement(
         ack_s=median(spent),
         tail_s=spent[int(0.99 * len(spent))],
-        step_s=median(found["steps_s"][LEFT_OUT_STEPS:]),
+        step_s=median(found["steps_s"][WARM_UP_STEPS:]),
         record_bytes=found["record_bytes"],
         steps=len(spent),
     )
@@ -91,12 +92,12 @@ def free_port() -> int:
         return int(sock.getsockname()[1])
 
 
-def main(chosen: Options) -> None:
+def main(options: Options) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    found = measure(chosen.quick)
+    found = measure(options.quick)
     print(
         table(
-            ("steps", "record bytes", "median ms", "99 of 100 within ms", "median step ms"),
+            ("steps", "record bytes", "median ms", "p99 ms", "median step ms"),
             [
                 (
                     found.steps,
@@ -107,7 +108,7 @@ def main(chosen: Options) -> None:
         )
     )
     figures = {"gate_ack_ms": 1000 * found.ack_s, "gate_ack_p99_ms": 1000 * found.tail_s}
-    conclude(chosen, {**figures, "step_ms": 1000 * found.step_s})
+    write_results(options, {**figures, "step_ms": 1000 * found.step_s})
 
 
 if __name__ == "__main__":

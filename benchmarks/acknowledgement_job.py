@@ -1,4 +1,4 @@
-"""The job that acknowledgement.py times: a small model, and per step what its gate spent on another node's word."""
+"""Workload of acknowledgement.py: trains a small model and records each step's wait for the backup node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def main() -> None:
     spent, steps, began_s = [], [], time.perf_counter()
     for step in run.steps(until=args.steps):
         with step:
-            x = torch.randn(BATCH, INPUTS)  # draws: the record of every step differs from the one before
+            x = torch.randn(BATCH, INPUTS)  # advances the RNG, so every state record differs
             loss = (model(x) - torch.sin(2 * x[:, :OUTPUTS])).square().mean()
             loss.backward()
             optimizer.step()

@@ -1,9 +1,9 @@
-"""What a fill job costs a recovery: from the loss of a node, and from the eviction, to the next new step on its slot.
+"""Effect of a backfill job on recovery time.
 
-Two ranks on a node each, and a third node with one slot. In one kind of run a hot spare is parked there, in
-another beside a fill job, in the third there is only the fill job and a worker must be started. The fill job ends
-as soon as it is told to. Each run loses the second node once, at a moment that no step decides, and is compared,
-bit for bit, with an undisturbed one.
+Two ranks run on one node each, and a third node has one slot. That slot holds a hot spare, a hot spare and a
+backfill job, or only a backfill job, in which case a worker must be started. The backfill job exits as soon
+as it is preempted. Each run kills the second node once, at an arbitrary point in a step, and is compared bit
+for bit with a baseline run.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 from permit import permit_steps
 
 from keepstep.client.job import request
@@ -27,53 +27,53 @@ from keepstep.tools.local_job import JobFailed, LaunchedJob
 from tests.support.cluster import Cluster
 
 JOB = Path(__file__).resolve().parent / "recovery_job.py"
-STEPS, HELD, HARMED = 400, 20, 40
+STEPS, PAUSE_STEP, KILL_STEP = 400, 20, 40
 LIMIT_S = 120.0
 ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_FILL_GRACE": "5"}
-FILL = "import time\nwhile True: time.sleep(1)"
+BACKFILL = "import time\nwhile True: time.sleep(1)"
 
 
 @dataclass(slots=True, kw_only=True)
-class Kind:
-    """One kind of run, and what its runs came to. Both times end with the next new step of the lost rank."""
+class Scenario:
+    """One configuration and its results. Both times end at the lost rank's next new step."""
 
     name: str
     figure: str
     spares: int
     fill: bool
     new_step_s: list[float] = field(default_factory=list)  # from the loss of the node
-    evicted_s: list[float] = field(default_factory=list)  # from the order to leave
+    evicted_s: list[float] = field(default_factory=list)  # from the preemption
     identical: int = 0
     lost: int = 0
 
 
-def kinds() -> list[Kind]:
+def scenarios() -> list[Scenario]:
     return [
-        Kind(name="a hot spare", figure="hot_s", spares=1, fill=False),
-        Kind(name="a hot spare beside a fill job", figure="hot_borrowed_s", spares=1, fill=True),
-        Kind(name="a fill job, no spare", figure="started_borrowed_s", spares=0, fill=True),
+        Scenario(name="a hot spare", figure="hot_s", spares=1, fill=False),
+        Scenario(name="a hot spare and a backfill job", figure="hot_borrowed_s", spares=1, fill=True),
+        Scenario(name="a backfill job, no spare", figure="started_borrowed_s", spares=0, fill=True),
     ]
 
 
-def words(*more: str) -> list[str]:
+def arguments(*more: str) -> list[str]:
     return ["--parallel", "ddp", "--steps", str(STEPS), *more]
 
 
-def undisturbed(folder: Path) -> Reports:
+def run_baseline(folder: Path) -> Reports:
     with LaunchedJob(
-        JOB, words(), ranks=2, spares=0, run_dir=folder / "calm", environment=ENVIRONMENT
+        JOB, arguments(), ranks=2, spares=0, run_dir=folder / "baseline", environment=ENVIRONMENT
     ) as job:
         if job.wait_for_exit(timeout_s=LIMIT_S) != 0:
-            raise JobFailed(f"the undisturbed run failed:\n{job.last_output()}")
+            raise JobFailed(f"the baseline run failed:\n{job.last_output()}")
         job.reader.poll()
         return job.reader.reports
 
 
-def measure(kind: Kind, folder: Path, calm: Reports) -> None:
+def measure(kind: Scenario, folder: Path, baseline: Reports) -> None:
     folder.mkdir()
     permit = folder / "permit"
-    permit_steps(permit, HELD)
-    script = [str(JOB), *words("--permit", str(permit), *(("--hot", "1000") if kind.spares else ()))]
+    permit_steps(permit, PAUSE_STEP)
+    script = [str(JOB), *arguments("--permit", str(permit), *(("--hot", "1000") if kind.spares else ()))]
     with Cluster(
         folder, script, nodes=2, ranks_per_node=1, spares=kind.spares, environment=ENVIRONMENT
     ) as job:
@@ -82,36 +82,36 @@ def measure(kind: Kind, folder: Path, calm: Reports) -> None:
         job.add("spare0", slots=1, spare=True)
         if kind.spares:
             job.wait_for_spares(["hot"], LIMIT_S)
-        job.wait_for_step(HELD - 1, LIMIT_S)
+        job.wait_for_step(PAUSE_STEP - 1, LIMIT_S)
         if kind.fill:
-            body = {"command": [sys.executable, "-c", FILL], "directory": str(folder)}
+            body = {"command": [sys.executable, "-c", BACKFILL], "directory": str(folder)}
             request(job.run, "/api/fill", body)
-            job.wait_until(lambda: _runs(job), LIMIT_S, "the fill job")
+            job.wait_until(lambda: _backfill_is_running(job), LIMIT_S, "the backfill job")
         permit_steps(permit, STEPS)
-        job.wait_for_step(HARMED, LIMIT_S)
+        job.wait_for_step(KILL_STEP, LIMIT_S)
         killed_s = job.nodes["node1"].kill()
         if job.wait_for_exit(LIMIT_S) != 0:
             raise JobFailed(f"{kind.name}: the job failed:\n{job.last_output()}")
         reports = job.reports()
         took_s = kill_to_next_new_step_s(reports, 1, killed_s)
         if took_s is None:
-            raise JobFailed(f"{kind.name}: no new step of rank 1")
+            raise JobFailed(f"{kind.name}: rank 1 completed no new step")
         kind.new_step_s.append(took_s)
         if kind.fill:
-            kind.evicted_s.append(killed_s + took_s - _told_to_leave_s(job))
-        kind.identical += compare(calm, reports).identical
+            kind.evicted_s.append(killed_s + took_s - _preempted_s(job))
+        kind.identical += compare(baseline, reports).identical
         kind.lost += sum(int(incident["steps_lost"]) for incident in job.ledger("incident_closed"))
 
 
-def _runs(job: Cluster) -> bool:
+def _backfill_is_running(job: Cluster) -> bool:
     with contextlib.suppress(OSError, ValueError):
         fills: Sequence[dict[str, Any]] = job.status().get("fill", [])
         return any(one["stage"] == "running" for one in fills)
     return False
 
 
-def _told_to_leave_s(job: Cluster) -> float:
-    """When the controller wrote down that the fill job must leave (unix time)."""
+def _preempted_s(job: Cluster) -> float:
+    """Return the Unix time at which the controller recorded the preemption."""
     with LedgerReader(job.run.ledger) as ledger:
         notes = [(entry.time_s, entry.value()) for entry in ledger.entries() if entry.kind == "note"]
     return next(
@@ -119,14 +119,14 @@ def _told_to_leave_s(job: Cluster) -> float:
     )
 
 
-def main(chosen: Options) -> None:
-    measured = kinds()[1:2] if chosen.quick else kinds()
+def main(options: Options) -> None:
+    measured = scenarios()[1:2] if options.quick else scenarios()
     with tempfile.TemporaryDirectory(prefix="keepstep-borrowed-") as name:
         folder = Path(name)
-        calm = undisturbed(folder)
-        for run in range(1 if chosen.quick else 3):
-            for kind in measured:  # by turns: what else the machine does meets all of them
-                measure(kind, folder / f"{kind.figure}-{run}", calm)
+        baseline = run_baseline(folder)
+        for run in range(1 if options.quick else 3):
+            for kind in measured:  # interleaved, so that background load affects all equally
+                measure(kind, folder / f"{kind.figure}-{run}", baseline)
     rows = [
         (
             kind.name,
@@ -137,7 +137,7 @@ def main(chosen: Options) -> None:
         )
         for kind in measured
     ]
-    heads = ("on the third node", "runs", "node lost to new step s", "at most s", "eviction to new step s")
+    heads = ("on the third node", "runs", "node lost to new step s", "max s", "eviction to new step s")
     print(table(heads, rows))
     figures: dict[str, float] = {kind.figure: median(kind.new_step_s) for kind in measured}
     figures |= {f"evicted_{kind.figure}": median(kind.evicted_s) for kind in measured if kind.fill}
@@ -147,10 +147,10 @@ def main(chosen: Options) -> None:
         "committed_steps_lost": sum(kind.lost for kind in measured),
     }
     print(
-        f"\n{figures['identical_runs']:.0f} of {figures['runs']:.0f} equal the undisturbed run bit for bit; "
-        f"steps lost {figures['committed_steps_lost']:.0f}"
+        f"\n{figures['identical_runs']:.0f} of {figures['runs']:.0f} runs match the baseline bit for "
+        f"bit; steps lost {figures['committed_steps_lost']:.0f}"
     )
-    conclude(chosen, figures, packages=("psutil",))
+    write_results(options, figures, packages=("psutil",))
 
 
 if __name__ == "__main__":

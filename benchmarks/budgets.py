@@ -1,6 +1,7 @@
-"""What the figures may come to: a whole run that misses one of these, or lacks one, ends non-zero and names each.
+"""Performance budgets for the benchmark figures.
 
-It measures nothing. Quick runs only say so: they are short, and their machines are noisy.
+A full run exits non-zero if a figure is over budget or missing. Quick runs are short and noisy, so they only
+print a warning.
 """
 
 from __future__ import annotations
@@ -12,66 +13,66 @@ from dataclasses import dataclass
 
 import psutil
 
-QUICK_S = 50.0  # a quick run ends within this
-FINISH_RATIO = 1.10  # of the plain run's time, at most, in spite of the faults
-FASTER = {"torchft": 4, "torchrun": 20}  # recovery, at least
+QUICK_S = 50.0  # time limit of a quick run
+FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
+FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """`most` and `least` of one figure; `of`: of how much of another one."""
+    """Upper and lower limits for one figure. If `of` names another figure, they are multiples of it."""
 
     figure: str
-    most: float = math.inf
-    least: float = -math.inf
+    maximum: float = math.inf
+    minimum: float = -math.inf
     of: str = ""
 
-    def missed(self, figures: Mapping[str, float]) -> str:
-        """In words, how; "" when it is kept, or when what it speaks of was not measured."""
+    def violation(self, figures: Mapping[str, float]) -> str:
+        """Describe the violation, or return "" if there is none or a figure was not measured."""
         value, unit = figures.get(self.figure), figures.get(self.of) if self.of else 1.0
-        if value is None or unit is None or self.least * unit <= value <= self.most * unit:
+        if value is None or unit is None or self.minimum * unit <= value <= self.maximum * unit:
             return ""
-        word, limit = ("most", self.most) if value > self.most * unit else ("least", self.least)
+        word, limit = ("most", self.maximum) if value > self.maximum * unit else ("least", self.minimum)
         other = f" × {self.of} ({unit:.4g})" if self.of else ""
         return f"{self.figure} {value:.4g}, at {word} {limit:.4g}{other}"
 
 
 BUDGETS = (
     # recovery.py
-    Budget("ddp3_hot_kill_s", most=0.25),
-    Budget("hsdp4_hot_kill_s", most=0.40),
-    Budget("ddp3_warm_kill_s", most=1.5),
-    Budget("ddp3_stop_s", most=2.0),
-    Budget("node_loss_max_s", most=2.0),
-    Budget("node_cut_max_s", most=2.0),
-    Budget("node_cut_from_max_s", most=2.0),
-    Budget("node_cut_to_max_s", most=2.0),
-    Budget("identical_runs", least=1.0, of="runs"),
-    Budget("committed_steps_lost", most=0.0),
-    Budget("recomputed_max", most=1.0),
+    Budget("ddp3_hot_kill_s", maximum=0.25),
+    Budget("hsdp4_hot_kill_s", maximum=0.40),
+    Budget("ddp3_warm_kill_s", maximum=1.5),
+    Budget("ddp3_stop_s", maximum=2.0),
+    Budget("node_loss_max_s", maximum=2.0),
+    Budget("node_cut_max_s", maximum=2.0),
+    Budget("node_cut_from_max_s", maximum=2.0),
+    Budget("node_cut_to_max_s", maximum=2.0),
+    Budget("identical_runs", minimum=1.0, of="runs"),
+    Budget("committed_steps_lost", maximum=0.0),
+    Budget("recomputed_max", maximum=1.0),
     # overhead.py
-    Budget("ratio_0p8m", most=1.05),
-    Budget("ratio_16m", most=1.02),
+    Budget("ratio_0p8m", maximum=1.05),
+    Budget("ratio_16m", maximum=1.02),
     # transfer.py
-    Budget("fraction_of_tcp", least=0.6),
-    Budget("extra_memory_fraction", most=0.1),
+    Budget("fraction_of_tcp", minimum=0.6),
+    Budget("extra_memory_fraction", maximum=0.1),
     # cuda_path.py
-    Budget("host_waits_per_step", most=0.0),
-    Budget("host_copies_per_step", most=2.0),
-    Budget("transfer_host_mb", most=256.0),
+    Budget("host_waits_per_step", maximum=0.0),
+    Budget("host_copies_per_step", maximum=2.0),
+    Budget("transfer_host_mb", maximum=256.0),
     # control.py
-    Budget("decision_p99_s", most=0.25),
-    Budget("cpu_share", most=0.5),
-    Budget("core_decision_s", most=0.010),
-    Budget("month_wall_s", most=300.0),
-    Budget("month_memory_gb", most=4.0),
+    Budget("decision_p99_s", maximum=0.25),
+    Budget("cpu_share", maximum=0.5),
+    Budget("core_decision_s", maximum=0.010),
+    Budget("month_wall_s", maximum=300.0),
+    Budget("month_memory_gb", maximum=4.0),
     # peers.py
-    Budget("finish_ratio_keepstep", most=FINISH_RATIO),
-    *(Budget("keepstep_s", most=1 / factor, of=f"{system}_s") for system, factor in FASTER.items()),
+    Budget("finish_ratio_keepstep", maximum=FINISH_RATIO),
+    *(Budget("keepstep_s", maximum=1 / factor, of=f"{system}_s") for system, factor in FASTER.items()),
 )
 
-# Without these a whole run of the benchmark has not answered what it is asked.
-PROMISED = {
+# Figures that a full run of each benchmark must produce.
+REQUIRED_FIGURES = {
     "recovery": (
         *("ddp3_hot_kill_s", "hsdp4_hot_kill_s", "ddp3_warm_kill_s", "ddp3_stop_s", "node_loss_s"),
         *("runs", "identical_runs", "committed_steps_lost", "recomputed_max"),
@@ -87,21 +88,23 @@ PROMISED = {
 }
 
 
-def hold(figures: Mapping[str, float], *, quick: bool, benchmark: str = "") -> None:
-    """Say which budgets were missed. Raises SystemExit then, unless the run was a quick one; that also says if it was slow.
+def enforce(figures: Mapping[str, float], *, quick: bool, benchmark: str = "") -> None:
+    """Check `figures` against the budgets, and raise SystemExit on a violation.
 
-    `benchmark`: a whole run must have all that this one promises; "" when only a part of it ran.
+    A quick run only prints the violations, and a warning if it took too long.
+
+    `benchmark` selects the required figures. Pass "" if only part of a benchmark ran.
     """
-    promised = () if quick else PROMISED.get(benchmark, ())
+    required = () if quick else REQUIRED_FIGURES.get(benchmark, ())
     found = {
-        "over budget": "; ".join(text for budget in BUDGETS if (text := budget.missed(figures))),
-        "not measured": ", ".join(name for name in promised if name not in figures),
+        "over budget": "; ".join(text for budget in BUDGETS if (text := budget.violation(figures))),
+        "not measured": ", ".join(name for name in required if name not in figures),
     }
-    said = "; ".join(f"{what}: {which}" for what, which in found.items() if which)
-    if said and not quick:
-        raise SystemExit(said)
-    if said:
-        print(f"{said} (a quick run, so it fails nothing)")
+    message = "; ".join(f"{what}: {which}" for what, which in found.items() if which)
+    if message and not quick:
+        raise SystemExit(message)
+    if message:
+        print(f"{message} (not enforced in a quick run)")
     took_s = time.time() - psutil.Process().create_time()
     if quick and took_s > QUICK_S:
         print(f"too slow for a quick run: {took_s:.0f} s, at most {QUICK_S:.0f}")

@@ -1,4 +1,4 @@
-"""What every benchmark shares: its two options, its table, its JSON file, its budgets."""
+"""Command-line options, tables and JSON output shared by all benchmarks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from keepstep.tools.local_job import stoppable
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """`quick`: end within 50 s. `json`: where the figures go; None: they are only printed. `benchmark`: whose they are."""
+    """Parsed options. `json` is the output file, or None to only print. `benchmark` is the script's name."""
 
     quick: bool
     json: Path | None
@@ -27,23 +27,25 @@ class Options:
 
 
 def start(main: Callable[[Options], None], description: str | None) -> None:
-    """Run a benchmark; when it is stopped by a signal, nothing that it started goes on."""
-    chosen = options(description)
+    """Run a benchmark, and stop its child processes if it receives a termination signal."""
+    options = parse_options(description)
     with stoppable():
-        main(chosen)
+        main(options)
 
 
-def options(description: str | None, argv: Sequence[str] | None = None) -> Options:
+def parse_options(description: str | None, argv: Sequence[str] | None = None) -> Options:
     """Read --quick and --json; the first line of `description` is the help text."""
     parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="fewer repeats: ends within 50 s")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--quick", action="run fewer repeats and finish within 50 s", help="fewer repeats: ends within 50 s"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
     parsed = parser.parse_args(argv)
     return Options(parsed.quick, parsed.json, Path(parser.prog).stem)
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
-    """Aligned text: the first column to the left, the others to the right; floats in four digits."""
+    """Format a table with the first column left-aligned and floats to four significant digits."""
     lines = [[_cell(value) for value in row] for row in (headings, *rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headings))]
     lines.insert(1, ["-" * width for width in widths])
@@ -57,7 +59,7 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
 
 
 def processor() -> str:
-    """As the kernel names it."""
+    """Return the CPU model name."""
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
@@ -65,7 +67,7 @@ def processor() -> str:
 
 
 def versions(*packages: str) -> dict[str, str]:
-    """What the figures were measured with: Python, the machine, torch and further packages."""
+    """Return a description of the machine and the versions of Python, Keepstep, torch and `packages`."""
     found = {"python": platform.python_version(), "system": platform.platform(), "cores": str(os.cpu_count())}
     found |= {
         "processor": processor(),
@@ -79,20 +81,20 @@ def versions(*packages: str) -> dict[str, str]:
     return found
 
 
-def conclude(
-    chosen: Options,
+def write_results(
+    options: Options,
     figures: Mapping[str, float],
     seeds: Mapping[str, int] | None = None,
     packages: Sequence[str] = (),
 ) -> None:
-    """Write {"figures", "seeds", "versions"} to the file that was asked for, if any; then hold them to their budgets.
+    """Write the figures, seeds and versions to the --json file, if any, then check the budgets.
 
-    Raises SystemExit when a whole run missed one, or lacks a figure.
+    Raises SystemExit if a figure of a full run is over budget or missing.
     """
-    if chosen.json is not None:
+    if options.json is not None:
         body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": versions(*packages)}
-        chosen.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
-    budgets.hold(figures, quick=chosen.quick, benchmark=chosen.benchmark)
+        options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
+    budgets.enforce(figures, quick=options.quick, benchmark=options.benchmark)
 
 
 def _cell(value: Any) -> str:

@@ -1,10 +1,14 @@
-"""The control plane at scale: one controller, thousands of agents, a hundred incidents.
+"""Control plane at scale: one controller, thousands of agents, a hundred incidents.
 
-`keepstep controller` runs as anywhere; simulated agents connect to it over real sockets, beat at 1 Hz each and report as healthy nodes do. One worker after another is lost. Measured: from
-the report of a loss to the next generation's arrival at the first agent (its decision, durable in the ledger)
-and at the last one; the controller's share of a core over the whole run, and its memory. The agents that lose
-workers share the stopwatch's process. All others live in one of their own: a process that plays thousands is late
-itself. Then the core alone decides at 16,384 ranks, and the simulator plays a month of such a job at published
+Simulated agents connect to an unmodified `keepstep controller` over real sockets, send heartbeats at 1 Hz and
+report like healthy nodes. Workers are failed one at a time. The benchmark measures the time from a failure
+report until the next generation reaches the first agent (the decision is then in the ledger) and the last
+agent, and the controller's CPU and memory use.
+
+Agents that lose workers run in the measuring process. The rest run in a subprocess, because a process that
+simulates thousands of agents would distort the timings.
+
+It then times the state machine alone at 16,384 ranks, and simulates a month of such a job at published
 failure rates.
 """
 
@@ -21,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 from control_agents import Fleet
 from control_core import core_decisions
 from control_readings import SLOTS
@@ -29,18 +33,18 @@ from control_readings import SLOTS
 from keepstep.ledger.rundir import RunDirectory
 
 SEED = 20260901
-CROWD = Path(__file__).resolve().parent / "control_agents.py"
-WITNESSES = 20  # agents beside the stopwatch: enough workers for all incidents
+AGENTS_SCRIPT = Path(__file__).resolve().parent / "control_agents.py"
+LOCAL_AGENTS = 20  # agents in the measuring process; enough workers for all incidents
 STEP_S = 1.0
 WAIT_S = 120.0
 MONTH_TIMEOUT_S = 1800.0
-SETTLE_S, CALM_S = 3.0, 10.0
+SETTLE_S, STEADY_S = 3.0, 10.0
 CORE_RANKS, CORE_SPARES = 16_384, 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How large, how often."""
+    """Job size and incident rate."""
 
     nodes: int
     incidents: int
@@ -50,19 +54,19 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What one run of the controller came to. Times in seconds, memory in bytes."""
+    """Results of one controller run. Times are in seconds, memory in bytes."""
 
     decided_s: list[float]
     everywhere_s: list[float]
     cpu_share: float
-    calm_cpu_share: float  # before the first incident
+    steady_cpu_share: float  # before the first incident
     every_s: float  # from one incident to the next
     memory_bytes: int
     start_s: float
 
 
 def percentile(values: list[float], share: float) -> float:
-    """The smallest value that at least `share` of all do not exceed."""
+    """Return the smallest value that at least `share` of the values do not exceed."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, max(0, -(-int(share * 1000) * len(ordered) // 1000) - 1))]
 
@@ -81,32 +85,32 @@ async def measure(plan: Plan, folder: Path) -> Outcome:
             stdout=log,
             stderr=subprocess.STDOUT,
         )
-    crowd: Crowd | None = None
+    remote: AgentProcess | None = None
     try:
-        url, token = await address_in(run_dir)
+        url, token = await wait_for_address(run_dir)
         process = psutil.Process(server.pid)
         fleet = Fleet(url, token)
         started_s = time.monotonic()
-        await fleet.start(range(WITNESSES), SLOTS)  # connected first, they are told first
-        crowd = await Crowd.start(url, token, range(WITNESSES, plan.nodes))
-        start_s = await crowd.reached("generation", 0) - started_s
+        await fleet.start(range(LOCAL_AGENTS), SLOTS)  # connect first, so that they are notified first
+        remote = await AgentProcess.start(url, token, range(LOCAL_AGENTS, plan.nodes))
+        start_s = await remote.reached("generation", 0) - started_s
         print(f"{plan.nodes} agents, {ranks} ranks: started in {start_s:.1f} s", file=sys.stderr)
-        await train(fleet, crowd, SETTLE_S)  # every agent has told of published steps
+        await train(fleet, remote, SETTLE_S)  # let every agent report published steps
 
-        calm = Share(process)
-        await train(fleet, crowd, CALM_S)
-        calm_share = calm.end()
+        steady = CpuMeter(process)
+        await train(fleet, remote, STEADY_S)
+        steady_share = steady.end()
 
         decided, everywhere = [], []
-        share = Share(process)
+        share = CpuMeter(process)
         for number in range(plan.incidents):
-            at_s = await lose_one(fleet)
-            await fleet.heard_by_all(WAIT_S)
+            at_s = await fail_worker(fleet)
+            await fleet.wait_received(WAIT_S)
             assert fleet.newest is not None
-            last_s = await crowd.reached("generation", fleet.newest.generation.number)
-            decided.append(fleet.first_heard_s - at_s)
-            everywhere.append(max(fleet.all_heard_s, last_s) - at_s)
-            await train(fleet, crowd, plan.pause_s)
+            last_s = await remote.reached("generation", fleet.newest.generation.number)
+            decided.append(fleet.first_received_s - at_s)
+            everywhere.append(max(fleet.all_received_s, last_s) - at_s)
+            await train(fleet, remote, plan.pause_s)
             if (number + 1) % 20 == 0:
                 print(f"{number + 1} of {plan.incidents} incidents", file=sys.stderr)
         cpu_share, every_s = share.end(), share.wall_s / plan.incidents
@@ -116,8 +120,8 @@ async def measure(plan: Plan, folder: Path) -> Outcome:
         print((folder / "server.txt").read_text()[-3000:], file=sys.stderr)
         raise
     finally:
-        if crowd is not None:
-            await crowd.end()
+        if remote is not None:
+            await remote.end()
         server.terminate()
         try:
             server.wait(20)
@@ -128,15 +132,15 @@ async def measure(plan: Plan, folder: Path) -> Outcome:
         decided_s=decided,
         everywhere_s=everywhere,
         cpu_share=cpu_share,
-        calm_cpu_share=calm_share,
+        steady_cpu_share=steady_share,
         every_s=every_s,
         memory_bytes=memory,
         start_s=start_s,
     )
 
 
-async def address_in(run_dir: RunDirectory) -> tuple[str, str]:
-    """Where agents join the controller, and with which token, as soon as it says so. Raises TimeoutError."""
+async def wait_for_address(run_dir: RunDirectory) -> tuple[str, str]:
+    """Wait for the controller to start, and return its agent URL and token. Raises TimeoutError."""
     async with asyncio.timeout(WAIT_S):
         while not run_dir.address_file.exists():
             await asyncio.sleep(0.05)
@@ -144,8 +148,8 @@ async def address_in(run_dir: RunDirectory) -> tuple[str, str]:
     return url.replace("http", "ws", 1) + "/agent", run_dir.token_file.read_text()
 
 
-class Share:
-    """A process's share of a core from now on."""
+class CpuMeter:
+    """Measures the CPU use of a process, as a fraction of one core."""
 
     def __init__(self, process: psutil.Process) -> None:
         self._process = process
@@ -153,61 +157,71 @@ class Share:
         self.wall_s = 0.0
 
     def end(self) -> float:
-        """Until now."""
+        """Return the average since construction."""
         self.wall_s = time.monotonic() - self._began_s
         return (sum(self._process.cpu_times()[:2]) - self._cpu_s) / self.wall_s
 
 
-class Crowd:
-    """The process in which most of the agents live."""
+class AgentProcess:
+    """The subprocess that runs most of the agents."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
     @classmethod
-    async def start(cls, url: str, token: str, nodes: range) -> Crowd:
+    async def start(cls, url: str, token: str, nodes: range) -> AgentProcess:
         pipe = asyncio.subprocess.PIPE
-        crowd = cls(await asyncio.create_subprocess_exec(sys.executable, str(CROWD), stdin=pipe, stdout=pipe))
-        told = {"url": url, "token": token, "first": nodes.start, "last": nodes.stop, "slots": SLOTS}
-        crowd.tell(json.dumps(told))
-        return crowd
+        remote = cls(
+            await asyncio.create_subprocess_exec(sys.executable, str(AGENTS_SCRIPT), stdin=pipe, stdout=pipe)
+        )
+        message = {"url": url, "token": token, "first": nodes.start, "last": nodes.stop, "slots": SLOTS}
+        remote.send(json.dumps(message))
+        return remote
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{line}\n".encode())
 
     async def reached(self, what: str, number: int) -> float:
-        """When all of them had, by the monotonic clock: a "generation" or a "step". Raises TimeoutError, RuntimeError."""
+        """Return the monotonic time at which all agents reached a "generation" or "step".
+
+        Raises TimeoutError or RuntimeError.
+        """
         assert self._process.stdout is not None
         while line := await asyncio.wait_for(self._process.stdout.readline(), WAIT_S):
-            told, value, at_s = line.decode().split()
-            if (told, int(value)) == (what, number):
+            message, value, at_s = line.decode().split()
+            if (message, int(value)) == (what, number):
                 return float(at_s)
-        raise RuntimeError("the process of most agents has ended")
+        raise RuntimeError("the agent subprocess exited")
 
     async def end(self) -> None:
-        """Its agents are gone when this returns."""
+        """Kill the subprocess and wait for it."""
         if self._process.returncode is None:
             self._process.kill()
         await self._process.wait()
 
 
-async def train(fleet: Fleet, crowd: Crowd, duration_s: float) -> None:
-    """All ranks commit their steps, and nothing fails for a while."""
+async def train(fleet: Fleet, remote: AgentProcess, duration_s: float) -> None:
+    """Simulate `duration_s` of training without failures."""
     steps = max(1, round(duration_s / STEP_S))
     for _ in range(steps):
         fleet.step += 1
-        crowd.tell(str(fleet.step))
+        remote.send(str(fleet.step))
         await asyncio.sleep(duration_s / steps)
-    await crowd.reached("step", fleet.step)  # all are at the same one when a worker is lost
+    await remote.reached("step", fleet.step)  # all ranks must be at the same step when a worker fails
 
 
-async def lose_one(fleet: Fleet) -> float:
-    """A random member's process dies; the time at which its agent said so."""
+async def fail_worker(fleet: Fleet) -> float:
+    """Fail a random rank's worker, and return the time at which its agent reported that."""
     agent, worker = random.choice(
-        [(agent, worker) for agent in fleet.agents for worker in agent.living if worker in fleet.places]
+        [
+            (agent, worker)
+            for agent in fleet.agents
+            for worker in agent.live_workers
+            if worker in fleet.rank_by_worker
+        ]
     )
-    fleet.all_heard.clear()
+    fleet.all_received.clear()
     at_s = time.monotonic()
     await agent.lose_worker(worker)
     return at_s
@@ -217,7 +231,7 @@ async def lose_one(fleet: Fleet) -> float:
 
 
 def month(ranks: int, spares: int) -> dict[str, float]:
-    """The figures of a simulated month, from a process of its own: its memory is its own. Raises SystemExit."""
+    """Simulate a month in a subprocess, to isolate its memory use. Raises SystemExit on failure."""
     command = [sys.executable, "-m", "keepstep.sim", "--month", "--json"]
     done = subprocess.run(
         [*command, "--ranks", str(ranks), "--spares", str(spares)],
@@ -231,7 +245,7 @@ def month(ranks: int, spares: int) -> dict[str, float]:
     return figures
 
 
-# ---- all of it ----------------------------------------------------------------------------------------
+# ---- main ----
 
 
 def plan(quick: bool) -> Plan:
@@ -240,25 +254,25 @@ def plan(quick: bool) -> Plan:
     )
 
 
-def main(chosen: Options) -> None:
+def main(options: Options) -> None:
     random.seed(SEED)
-    scale = plan(chosen.quick)
+    scale = plan(options.quick)
     with tempfile.TemporaryDirectory(prefix="keepstep-control-") as name:
         outcome = asyncio.run(measure(scale, Path(name)))
     decisions = core_decisions(CORE_RANKS, CORE_SPARES)
-    report(chosen, scale, outcome, decisions, month(2048 if chosen.quick else CORE_RANKS, CORE_SPARES))
+    report(options, scale, outcome, decisions, month(2048 if options.quick else CORE_RANKS, CORE_SPARES))
 
 
 def report(
-    chosen: Options, scale: Plan, outcome: Outcome, decisions: list[float], simulated: dict[str, float]
+    options: Options, scale: Plan, outcome: Outcome, decisions: list[float], simulated: dict[str, float]
 ) -> None:
-    """The table, and the file that was asked for."""
+    """Print the table and write the figures."""
     figures = {
         "decision_p50_s": percentile(outcome.decided_s, 0.5),
         "decision_p99_s": percentile(outcome.decided_s, 0.99),
         "everywhere_p99_s": percentile(outcome.everywhere_s, 0.99),
         "cpu_share": outcome.cpu_share,
-        "calm_cpu_share": outcome.calm_cpu_share,
+        "calm_cpu_share": outcome.steady_cpu_share,
         "incident_every_s": outcome.every_s,
         "memory_mb": outcome.memory_bytes / 1e6,
         "core_decision_s": percentile(decisions, 0.5),
@@ -269,20 +283,20 @@ def report(
     }
     rows = [
         (f"decision, {scale.nodes} agents of {SLOTS} workers, median s", figures["decision_p50_s"]),
-        (f"decision, the slowest but 1% of {scale.incidents}, s", figures["decision_p99_s"]),
-        ("heard by every agent, the slowest but 1%, s", figures["everywhere_p99_s"]),
-        (f"controller's share of a core, an incident every {outcome.every_s:.1f} s", figures["cpu_share"]),
-        ("the same while nothing fails", figures["calm_cpu_share"]),
-        ("controller's memory, MB", figures["memory_mb"]),
-        (f"the core alone, {CORE_RANKS} ranks, median s", figures["core_decision_s"]),
-        ("the slowest of these, s", figures["core_decision_max_s"]),
-        ("a simulated month: seconds of this machine", figures["month_wall_s"]),
-        ("its memory, GB", figures["month_memory_gb"]),
-        ("its failures", figures["month_failures"]),
-        ("training stood, seconds of that month", figures["month_stalled_s"]),
+        (f"decision, p99 of {scale.incidents}, s", figures["decision_p99_s"]),
+        ("received by all agents, p99, s", figures["everywhere_p99_s"]),
+        (f"controller CPU cores, one incident every {outcome.every_s:.1f} s", figures["cpu_share"]),
+        ("controller CPU cores, no incidents", figures["calm_cpu_share"]),
+        ("controller memory, MB", figures["memory_mb"]),
+        (f"state machine alone, {CORE_RANKS} ranks, median s", figures["core_decision_s"]),
+        ("state machine alone, max s", figures["core_decision_max_s"]),
+        ("simulated month: wall time, s", figures["month_wall_s"]),
+        ("its memory, GB", figures["simulated month: memory, GB"]),
+        ("its failures", figures["simulated month: failures"]),
+        ("simulated month: training stalled, s", figures["month_stalled_s"]),
     ]
-    print(table(("what", "measured"), rows))
-    conclude(chosen, figures, seeds={"victims": SEED})
+    print(table(("figure", "measured"), rows))
+    write_results(options, figures, seeds={"victims": SEED})
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Simulated agents for control.py: they speak the real protocol over real sockets, and have no workers.
+"""Simulated agents for control.py. They use the real protocol over real sockets, but have no workers.
 
-Run as a program it is the crowd: most of the agents, in a process of their own, so that the stopwatch of control.py
-does not wait for its turn among thousands of them.
+Run as a script, this module hosts most of the agents in a separate process, so that they do not delay the
+timings in control.py.
 
-Each answers for its workers as a healthy node would: parked at once, on with a new generation at once. It says
-something as often as the controller asks it to (1 Hz in a fleet of 2,000): its workers' progress, how long they
-computed, and how the sensors of eight GPUs and their host stand, each when the real agent would; else that it is there.
+Each agent behaves like a healthy node whose workers become idle and resume instantly. It sends at the rate
+that the controller requests (1 Hz with 2,000 agents): progress, compute times and sensor readings for eight
+GPUs and the host, on the real agent's schedule, and otherwise a heartbeat.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import sys
 import time
 from typing import Any
 
-from control_readings import evidence, sensors
+from control_readings import diagnostics, sensors
 from websockets.asyncio.client import ClientConnection, connect
 
 from keepstep.agent.control.client import ping_s
@@ -57,58 +57,61 @@ SETUP_STEPS = 2
 
 
 class Fleet:
-    """The simulated agents of one process, and when they heard of the newest generation."""
+    """The simulated agents of one process, and the times at which they received the newest generation."""
 
     def __init__(self, url: str, token: str) -> None:
         self.url = url
         self.token = token
         self.agents: list[SimulatedAgent] = []
         self.newest: Announce | None = None
-        self.places: dict[int, int] = {}  # worker -> rank, in the newest generation
-        self.step = SETUP_STEPS  # committed steps of every rank: whoever owns the fleet counts them
-        self.target = 0  # the step that the newest generation goes on with
-        self.heard = 0
-        self.first_heard_s = self.all_heard_s = 0.0
-        self.all_heard = asyncio.Event()
+        self.rank_by_worker: dict[int, int] = {}  # worker -> rank, in the newest generation
+        self.step = SETUP_STEPS  # committed steps of every rank; advanced by the caller
+        self.target = 0  # the step at which the newest generation resumes
+        self.received = 0
+        self.first_received_s = self.all_received_s = 0.0
+        self.all_received = asyncio.Event()
         self.failures: list[str] = []
-        self.peer = ""  # where these agents could be reached: the controller looks whether somebody listens
+        self.peer = ""  # advertised peer address; the controller probes it
 
     async def start(self, nodes: range, slots: int, at_once: int = 50) -> None:
-        """Connect an agent for each of the nodes; returns when all were welcomed."""
-        gate = asyncio.Semaphore(at_once)
+        """Connect one agent per node and wait until the controller has accepted all of them."""
+        limit = asyncio.Semaphore(at_once)
         listener = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
         self.peer = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
         async def one(agent: SimulatedAgent) -> None:
-            async with gate:
+            async with limit:
                 await agent.open()
 
         self.agents = [SimulatedAgent(self, f"node{number}", slots) for number in nodes]
         await asyncio.gather(*(one(agent) for agent in self.agents))
 
-    def announced(self, news: Announce | AnnounceChange) -> Announce:
-        """One agent has heard of a generation: in full. The fleet works a change out once for all of it."""
-        number = news.number if isinstance(news, AnnounceChange) else news.generation.number
+    def announced(self, update: Announce | AnnounceChange) -> Announce:
+        """Count one agent's receipt of a generation and return the full announcement.
+
+        An incremental announcement is expanded only once for the whole fleet.
+        """
+        number = update.number if isinstance(update, AnnounceChange) else update.generation.number
         if self.newest is None or number > self.newest.generation.number:
-            self.first_heard_s = time.monotonic()
-            self.newest = changed(self.newest, news) if isinstance(news, AnnounceChange) else news
+            self.first_received_s = time.monotonic()
+            self.newest = changed(self.newest, update) if isinstance(update, AnnounceChange) else update
             generation = self.newest.generation
-            self.places = {worker: rank for rank, worker in enumerate(generation.ranks)}
-            self.places.update(generation.donors)
-            self.heard = 0
+            self.rank_by_worker = {worker: rank for rank, worker in enumerate(generation.ranks)}
+            self.rank_by_worker.update(generation.donors)
+            self.received = 0
             self.target = self.step
-            self.all_heard.clear()
+            self.all_received.clear()
         if number == self.newest.generation.number:
-            self.heard += 1
-            if self.heard == len(self.agents):
-                self.all_heard_s = time.monotonic()
-                self.all_heard.set()
+            self.received += 1
+            if self.received == len(self.agents):
+                self.all_received_s = time.monotonic()
+                self.all_received.set()
         return self.newest
 
-    async def heard_by_all(self, timeout_s: float | None) -> None:
-        """Wait until every agent has heard of the newest generation. Raises RuntimeError, TimeoutError."""
+    async def wait_received(self, timeout_s: float | None) -> None:
+        """Wait until every agent has received the newest generation. Raises RuntimeError or TimeoutError."""
         async with asyncio.timeout(timeout_s):
-            await self.all_heard.wait()
+            await self.all_received.wait()
         if self.failures:
             raise RuntimeError(f"{len(self.failures)} agents failed; the first: {self.failures[0]}")
 
@@ -117,19 +120,19 @@ class Fleet:
 
 
 class SimulatedAgent:
-    """One node. `living`: worker -> slot."""
+    """One simulated node. `live_workers` maps each live worker to its slot."""
 
     def __init__(self, fleet: Fleet, node: str, slots: int) -> None:
         self.node = node
-        self.living: dict[int, int] = {}
+        self.live_workers: dict[int, int] = {}
         self._fleet = fleet
         self._slots = slots
-        self._pace: AgentWelcome  # as it was told last
+        self._pace: AgentWelcome  # latest reporting intervals from the controller
         self._socket: ClientConnection | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     async def open(self) -> None:
-        """Connect and be welcomed; from then on it lives by itself."""
+        """Connect, complete the handshake and start the background tasks."""
         fleet = self._fleet
         self._socket = await connect(
             fleet.url,
@@ -152,8 +155,8 @@ class SimulatedAgent:
         welcome = decode(_bytes(await self._socket.recv()))
         assert isinstance(welcome, AgentWelcome)
         self._pace = welcome
-        doing = (self._listen(), self._beat(), self._ask_for_answers(), self._read_sensors())
-        self._tasks = [asyncio.create_task(one) for one in doing]
+        loops = (self._listen(), self._heartbeat(), self._ping(), self._read_sensors())
+        self._tasks = [asyncio.create_task(one) for one in loops]
         for task in self._tasks:
             task.add_done_callback(self._ended)
 
@@ -162,7 +165,7 @@ class SimulatedAgent:
             self._fleet.failures.append(
                 f"{self.node}: {task.exception() or 'the controller closed the connection'}"
             )
-            self._fleet.all_heard.set()  # whoever waits looks at the failures
+            self._fleet.all_received.set()  # wake the waiter, which checks `failures`
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -171,8 +174,8 @@ class SimulatedAgent:
             await self._socket.close()
 
     async def lose_worker(self, worker: int) -> None:
-        """A worker's process ended by SIGKILL."""
-        del self.living[worker]
+        """Report that a worker was killed by SIGKILL."""
+        del self.live_workers[worker]
         await self._send(
             WorkerExited(worker=worker, status=-9, step=self._fleet.step, published=self._fleet.step)
         )
@@ -182,37 +185,39 @@ class SimulatedAgent:
         async for data in self._socket:
             message = _decoded(_bytes(data))
             match message:
-                case AgentWelcome():  # there are more agents now: speak less often
+                case AgentWelcome():  # the fleet grew, so report less often
                     self._pace = message
                 case StartWorker():
-                    self.living[message.worker] = message.slot
+                    self.live_workers[message.worker] = message.slot
                     await self._send(WorkerIdle(worker=message.worker, readiness="warm"))
-                case Ask():  # an incident's evidence
+                case Ask():  # diagnostics for an incident
                     if message.request:
-                        told = evidence(self.node, self.living, self._fleet.places, self._fleet.step)
-                        await self._send(Answer(request=message.request, ok=True, data=told))
+                        payload = diagnostics(
+                            self.node, self.live_workers, self._fleet.rank_by_worker, self._fleet.step
+                        )
+                        await self._send(Answer(request=message.request, ok=True, data=payload))
                 case Probe():
                     answer = ProbeAnswered(node=message.node, by=self.node, outcome="reached")
                     await self._send(answer)
                 case StandBy():
                     await self._send(WorkerIdle(worker=message.worker, readiness="hot"))
                 case KillWorker():
-                    if self.living.pop(message.worker, None) is not None:
+                    if self.live_workers.pop(message.worker, None) is not None:
                         await self._send(WorkerExited(worker=message.worker, status=-9))
                 case Announce() | AnnounceChange():
-                    await self._go_on(self._fleet.announced(message))
+                    await self._resume(self._fleet.announced(message))
 
-    async def _go_on(self, announce: Announce) -> None:
-        """What the members of this node report of a new generation."""
+    async def _resume(self, announce: Announce) -> None:
+        """Report that this node's ranks have resumed in a new generation."""
         number, step = announce.generation.number, self._fleet.target
-        members = [worker for worker in self.living if worker in self._fleet.places]
+        members = [worker for worker in self.live_workers if worker in self._fleet.rank_by_worker]
         if announce.generation.fresh:
             steps = dict.fromkeys(members, SETUP_STEPS + 1)
             await self._send(
                 NodeProgressed(node=self.node, generation=number, published=SETUP_STEPS, steps=steps)
             )
         elif members:
-            verdicts = [
+            plans = [
                 RecoveryPlanned(
                     worker=worker,
                     generation=number,
@@ -225,16 +230,16 @@ class SimulatedAgent:
                 for worker in members
             ]
             resumed = [Resumed(worker=worker, generation=number, step=step + 1) for worker in members]
-            await self._send(joined(self.node, verdicts))
+            await self._send(joined(self.node, plans))
             await self._send(joined(self.node, resumed))
 
-    async def _beat(self) -> None:
+    async def _heartbeat(self) -> None:
         fleet = self._fleet
         await asyncio.sleep(random.random() * self._pace.heartbeat_s)
         due_s = math.inf
         reports = random.randrange(TIMED_ONCE_IN)
         while True:
-            if due_s == math.inf and fleet.newest is not None:  # from here on, and not all together
+            if due_s == math.inf and fleet.newest is not None:  # stagger the first progress reports
                 due_s = time.monotonic() + random.random() * self._pace.progress_s
             if fleet.newest is None or time.monotonic() < due_s:
                 assert self._socket is not None
@@ -246,7 +251,7 @@ class SimulatedAgent:
                 await self._report(fleet.newest.generation, timed=reports % TIMED_ONCE_IN == 0)
             await asyncio.sleep(self._pace.heartbeat_s)
 
-    async def _ask_for_answers(self) -> None:
+    async def _ping(self) -> None:
         assert self._socket is not None
         while True:
             await asyncio.sleep(random.uniform(0.5, 1.5) * ping_s(self._pace.progress_s))
@@ -254,7 +259,7 @@ class SimulatedAgent:
                 await (await self._socket.ping())
 
     async def _read_sensors(self) -> None:
-        """None says anything new: all of it is repeated now and then."""
+        """Resend the unchanged sensor readings periodically."""
         readings = tuple(sensors(self.node))
         await asyncio.sleep(random.random() * REPEATED_ONCE_IN * self._pace.progress_s)
         while True:
@@ -262,17 +267,17 @@ class SimulatedAgent:
             await asyncio.sleep(REPEATED_ONCE_IN * self._pace.progress_s)
 
     async def _report(self, generation: Generation, *, timed: bool) -> None:
-        """How far the workers are; `timed`: and how long they computed."""
+        """Report the workers' progress, and their compute times if `timed`."""
         step = self._fleet.step
-        steps = dict.fromkeys(self.living, step)
+        steps = dict.fromkeys(self.live_workers, step)
         await self._send(
             NodeProgressed(node=self.node, generation=generation.number, published=step, steps=steps)
         )
         if timed:
             times = [
                 ComputeTimed(rank=rank, slot=slot, steps=step, window=100, compute_s=0.8, scatter_s=0.01)
-                for slot, worker in enumerate(self.living)
-                if (rank := self._fleet.places.get(worker)) is not None
+                for slot, worker in enumerate(self.live_workers)
+                if (rank := self._fleet.rank_by_worker.get(worker)) is not None
             ]
             await self._send(HealthSeen(node=self.node, timed=tuple(times)))
 
@@ -284,7 +289,7 @@ class SimulatedAgent:
 
 @functools.lru_cache(maxsize=8)
 def _decoded(data: bytes) -> Any:
-    """What 2,000 machines would each decode for themselves, this one process does once."""
+    """Decode a broadcast once, instead of once per simulated agent."""
     return decode(data)
 
 
@@ -292,20 +297,20 @@ def _bytes(data: str | bytes) -> bytes:
     return data.encode() if isinstance(data, str) else data
 
 
-# ---- the crowd ----------------------------------------------------------------------------------------
+# ---- subprocess entry point ----
 
 
-async def crowd() -> None:
-    """Live as the first line of stdin says; each line that follows is the number of committed steps.
+async def serve() -> None:
+    """Run the agents described by the first line of stdin. Each later line is the number of committed steps.
 
-    Writes a line for each of these, and for each generation that all have heard of: its number, and when (seconds,
-    monotonic clock).
+    For each step count, and each generation that all agents have received, print its number and the monotonic
+    time in seconds.
     """
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-    told = json.loads(await lines.readline())
+    payload = json.loads(await lines.readline())
     limits.raise_open_files()
-    fleet = Fleet(told["url"], told["token"])
+    fleet = Fleet(payload["url"], payload["token"])
 
     async def follow() -> None:
         while line := await lines.readline():
@@ -313,17 +318,17 @@ async def crowd() -> None:
             print("step", fleet.step, time.monotonic(), flush=True)
 
     following = asyncio.create_task(follow())
-    await fleet.start(range(told["first"], told["last"]), told["slots"])
-    while not following.done():  # until the stopwatch's process closes the pipe
-        heard = asyncio.create_task(fleet.heard_by_all(None))
-        await asyncio.wait((heard, following), return_when=asyncio.FIRST_COMPLETED)
-        if heard.done():
-            heard.result()
-            fleet.all_heard.clear()
+    await fleet.start(range(payload["first"], payload["last"]), payload["slots"])
+    while not following.done():  # until the parent closes the pipe
+        received = asyncio.create_task(fleet.wait_received(None))
+        await asyncio.wait((received, following), return_when=asyncio.FIRST_COMPLETED)
+        if received.done():
+            received.result()
+            fleet.all_received.clear()
             assert fleet.newest is not None
-            print("generation", fleet.newest.generation.number, fleet.all_heard_s, flush=True)
-    os._exit(0)  # thousands of farewells tell nobody anything
+            print("generation", fleet.newest.generation.number, fleet.all_received_s, flush=True)
+    os._exit(0)  # skip closing thousands of connections
 
 
 if __name__ == "__main__":
-    asyncio.run(crowd())
+    asyncio.run(serve())

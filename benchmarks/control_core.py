@@ -1,4 +1,4 @@
-"""The core alone at the size of a large job: deaths decided one by one, without a process, a disk or a socket."""
+"""Time the job state machine alone at large scale, without processes, disk or sockets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SLOTS, SETUP_STEPS, SEED = 8, 2, 20260901
 
 
 def core_decisions(ranks: int, spares: int, decisions: int = 20) -> list[float]:
-    """Seconds from the report of a death to the next generation's announcement, one after another."""
+    """Return the seconds from each worker exit to the announcement of the next generation."""
     config = JobConfig(world_size=ranks, spares=spares, job="core", gather_s=0.0)
     machine, now_s = JobMachine(config), 100.0
     nodes = (ranks + spares) // SLOTS

@@ -1,4 +1,4 @@
-"""What the simulated agents of control.py tell beside their workers' steps: how sensors stand, and evidence."""
+"""Sensor readings and diagnostics that the simulated agents send."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from keepstep.core.events import SignalSeen
 from keepstep.monitor.sources.host import HostSource
 from keepstep.monitor.sources.nvml import NvmlSource
 
-SLOTS = 8  # of a node
-EVENTS = {"xid", "vanished", "clock_jump"}  # what a healthy machine never tells
+SLOTS = 8  # per node
+EVENTS = {"xid", "vanished", "clock_jump"}  # never reported by a healthy machine
 
 
 def sensors(node: str) -> Iterator[SignalSeen]:
-    """What the host and eight GPUs of a healthy node read."""
+    """Yield the readings of a healthy host with eight GPUs."""
     of_gpus = [
         (NvmlSource.name, kind, f"gpu{slot}", slot)
         for slot in range(SLOTS)
@@ -34,19 +34,21 @@ def sensors(node: str) -> Iterator[SignalSeen]:
         )
 
 
-def evidence(node: str, living: Mapping[int, int], places: Mapping[int, int], step: int) -> bytes:
-    """What a real agent tells of eight ranks that shard a model among them and waited in its gradients' all-reduce."""
+def diagnostics(
+    node: str, live_workers: Mapping[int, int], rank_by_worker: Mapping[int, int], step: int
+) -> bytes:
+    """Return realistic diagnostics for eight ranks of a sharded model that wait in a gradient all-reduce."""
     calls = [[number, "allreduce", 25 << 20, number == 40, None] for number in range(33, 41)]
     workers = []
-    for worker, slot in living.items():
-        rank = places.get(worker, 0)
+    for worker, slot in live_workers.items():
+        rank = rank_by_worker.get(worker, 0)
         shard = {
             "identity": f"shard-{node}",
             "label": f"{rank - slot}-{rank}",
             "size": SLOTS,
             "group_rank": slot,
         }
-        twins = {
+        replicas = {
             "identity": f"twins-{slot}",
             "label": f"{slot}-{slot + SLOTS}-...",
             "size": 2048,
@@ -66,11 +68,11 @@ def evidence(node: str, living: Mapping[int, int], places: Mapping[int, int], st
                 "state": "S",
                 "at": "backward (autograd/graph.py:869)",
                 "stacks_from": "",
-                "groups": [group | {"entered": 40, "calls": calls} for group in (shard, twins)],
+                "groups": [group | {"entered": 40, "calls": calls} for group in (shard, replicas)],
             }
         )
     folder = f"evidence/incident-1/{node}"
-    told = {
+    payload = {
         "node": node,
         "workers": workers,
         "folders": {},
@@ -78,4 +80,4 @@ def evidence(node: str, living: Mapping[int, int], places: Mapping[int, int], st
         "notable": [],
         "devices_from": "none",
     }
-    return json.dumps(told).encode()
+    return json.dumps(payload).encode()

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 from transfer_memory import transfer_host_mb
 
 from keepstep.tools.local_job import LaunchedJob
@@ -39,7 +39,7 @@ def restart_on_stub(_: Options) -> None:
 
 
 def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
-    """Each counter by step, on the rank where it is highest."""
+    """Return each counter per step, as the maximum over all ranks."""
     with (
         tempfile.TemporaryDirectory() as folder,
         LaunchedJob(
@@ -57,8 +57,8 @@ def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
     return {name: [max(line.values[name] for line in step) for step in by_step] for name in COUNTERS}
 
 
-def main(chosen: Options) -> None:
-    steps = 5 if chosen.quick else 100  # a full run spans one replica comparison period
+def main(options: Options) -> None:
+    steps = 5 if options.quick else 100  # a full run spans one replica comparison period
     rows = []
     figures: dict[str, float] = {}
     for title, layout, ranks in MODELS:
@@ -73,7 +73,7 @@ def main(chosen: Options) -> None:
     print(f"transferring {STATE_MIB} MiB of state over NCCL and over TCP", flush=True)
     figures["transfer_host_mb"] = transfer_host_mb(STATE_MIB)
     print(f"extra host memory: {figures['transfer_host_mb']} MB")
-    conclude(chosen, figures)
+    write_results(options, figures)
 
 
 if __name__ == "__main__":

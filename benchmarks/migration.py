@@ -1,12 +1,16 @@
-"""What it costs to move a rank while its player lives: the stall, the speed meanwhile, and what crosses when.
+"""Cost of migrating a live rank: the stall, the slowdown during preparation, and the bytes copied.
 
-A whole job under `keepstep run` trains in bursts; in each of them a random rank is moved, to a hot spare or to a
-worker that is only started for it. A step is the time between two lines of one rank's report. The stall is the
-longest step of any rank from the request until each has done new steps after the switch, less the median step of the
-same burst before the request. Training speed while the target is prepared: the median step before, against the mean
-one from the request until the target is ready. Every job is compared, bit for bit, with an undisturbed run of the
-same script. What is copied ahead is the state that the switch was made with; it had been copied once before, to
-try. `--size NAME` measures one kind of job, and keeps what FILE says of the others.
+A job under `keepstep run` trains in bursts. In each burst a random rank migrates, either to a hot spare or to
+a newly started worker. Step time is the interval between two report lines of one rank.
+
+- Stall: the longest step of any rank between the request and the first new steps after the switch, minus the
+  median step of the same burst before the request.
+- Preparation speed: the median step before the request, divided by the mean step from the request until the
+  target is ready.
+- Pre-copied bytes: the copy that the switch used. An earlier trial copy is not counted.
+
+Every job is compared bit for bit with a baseline run. `--size NAME` measures one configuration and keeps the
+other figures in the --json file.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 from permit import permit_steps
 
 from keepstep.client.job import request
@@ -34,17 +38,17 @@ from keepstep.tools.local_job import JobFailed, LaunchedJob
 
 JOB = Path(__file__).resolve().parent / "migration_job.py"
 START_LIMIT_S, MOVE_LIMIT_S, END_LIMIT_S = 120.0, 120.0, 300.0
-CALM_STEPS = 5  # of a burst, before a move is asked for; the first of them is not counted
-NEW_STEPS = 2  # of every rank after the switch, until a burst ends
+STEPS_BEFORE_REQUEST = 5  # steps of a burst before the request; the first is not counted
+NEW_STEPS = 2  # steps of every rank after the switch that end a burst
 SEED = 1
 ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": "torch"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Size:
-    """A job: its network, how often a rank of it is moved, and how many steps there are for each move.
+    """A job configuration: model width, number of migrations and steps per migration.
 
-    `hot`: the target is a hot spare; else it is started when the move is asked for.
+    If `hot`, the target is a hot spare. Otherwise it is started on request.
     """
 
     name: str
@@ -57,12 +61,12 @@ class Size:
 
     @property
     def figure(self) -> str:
-        """What the names of its figures have in them."""
+        """The suffix of this configuration's figure keys."""
         return "" if self.key == "5m" else f"_{self.key}"
 
     @property
     def steps(self) -> int:
-        """One burst more than moves: what one of them needs beyond its own is taken from there."""
+        """Total steps, including one extra burst for migrations that overrun their own."""
         return self.burst * (self.moves + 1)
 
     @property
@@ -75,14 +79,14 @@ class Size:
             JOB,
             [*self.arguments, *more],
             ranks=self.ranks,
-            spares=int(self.hot and name != "calm"),
+            spares=int(self.hot and name != "baseline"),
             run_dir=folder / name,
             environment=ENVIRONMENT | free,
         )
 
 
 @dataclass(slots=True, kw_only=True)
-class Move:
+class Migration:
     """One migration, in seconds and bytes."""
 
     stall_s: float
@@ -97,7 +101,7 @@ class Move:
 @dataclass(slots=True)
 class Result:
     size: Size
-    moves: list[Move] = field(default_factory=list)
+    moves: list[Migration] = field(default_factory=list)
     identical: bool = False
     difference: str = ""
     recomputed: int = 0
@@ -123,19 +127,19 @@ def plan(quick: bool, only: str) -> list[Size]:
 
 def measure(size: Size, folder: Path, choice: random.Random) -> Result:
     result = Result(size)
-    with size.start(folder, "calm") as calm:
-        if calm.wait_for_exit(timeout_s=END_LIMIT_S) != 0:
-            raise JobFailed(f"the undisturbed run failed:\n{calm.last_output()}")
-        calm.reader.poll()
+    with size.start(folder, "baseline") as baseline:
+        if baseline.wait_for_exit(timeout_s=END_LIMIT_S) != 0:
+            raise JobFailed(f"the baseline run failed:\n{baseline.last_output()}")
+        baseline.reader.poll()
     permit = folder / "permit"
-    permit_steps(permit, CALM_STEPS)
+    permit_steps(permit, STEPS_BEFORE_REQUEST)
     with size.start(folder, "moved", "--permit", str(permit)) as job:
         for _ in range(size.moves):
             result.moves.append(move(job, size, permit, choice, len(result.moves)))
         permit_steps(permit, size.steps)
         if job.wait_for_exit(timeout_s=END_LIMIT_S, each_poll=job.reader.poll) != 0:
             raise JobFailed(f"{size.name}: the job failed:\n{job.last_output()}")
-        compared = compare(calm.reader.reports, job.reader.reports)
+        compared = compare(baseline.reader.reports, job.reader.reports)
         result.identical, result.difference = compared.identical, compared.difference
         result.recomputed = sum(int(incident["steps_recomputed"]) for incident in job.incidents())
         result.lost = sum(int(incident["steps_lost"]) for incident in job.incidents())
@@ -143,23 +147,23 @@ def measure(size: Size, folder: Path, choice: random.Random) -> Result:
 
 
 def newest_step(job: LaunchedJob, size: Size) -> int:
-    """The newest step that every rank has reported; -1 before the first."""
+    """Return the newest step that every rank has reported, or -1."""
     job.reader.poll()
     newest = [job.newest(rank) for rank in range(size.ranks)]
     return min(-1 if line is None else line.step for line in newest)
 
 
-def move(job: LaunchedJob, size: Size, permit: Path, choice: random.Random, earlier: int) -> Move:
-    """Let a burst begin, ask for one move in it, and follow that until every rank has new steps behind it."""
+def move(job: LaunchedJob, size: Size, permit: Path, choice: random.Random, earlier: int) -> Migration:
+    """Start a burst, request one migration, and wait until every rank has completed new steps after it."""
     rank, first = choice.randrange(size.ranks), int(permit.read_text())
 
-    def at_rest() -> bool:
+    def paused() -> bool:
         spares = list(job.spares().values())
         return newest_step(job, size) >= first - 1 and spares == ["hot"] * size.hot
 
-    job.wait_until(at_rest, timeout_s=START_LIMIT_S, what="ranks and spares at rest", poll_s=0.1)
+    job.wait_until(paused, timeout_s=START_LIMIT_S, what="ranks to pause and spares to be ready", poll_s=0.1)
     permit_steps(permit, size.steps)
-    asked_at = first + CALM_STEPS
+    asked_at = first + STEPS_BEFORE_REQUEST
     job.wait_until(
         lambda: newest_step(job, size) >= asked_at, timeout_s=MOVE_LIMIT_S, what="the burst", poll_s=0.005
     )
@@ -168,30 +172,34 @@ def move(job: LaunchedJob, size: Size, permit: Path, choice: random.Random, earl
     request(RunDirectory(job.run_dir), "/api/moves", body)
 
     def over() -> bool:
-        """Also the ranks that were not moved have gone on in the new generation."""
+        """Return whether all ranks have resumed in the new generation."""
         if newest_step(job, size) < asked_at or len(job.incidents()) == earlier:
             return False
         return all(len(after_switch(job, r, earlier + 1)) >= NEW_STEPS for r in range(size.ranks))
 
-    job.wait_until(over, timeout_s=MOVE_LIMIT_S, what=f"steps after the move of rank {rank}", poll_s=0.02)
-    # Nobody is further than one step: all come to rest at the same one.
+    job.wait_until(
+        over, timeout_s=MOVE_LIMIT_S, what=f"steps after the migration of rank {rank}", poll_s=0.02
+    )
+    # Ranks are at most one step apart, so all of them pause at the same step.
     permit_steps(permit, newest_step(job, size) + 3)
     job.wait_until(
-        lambda: job.incidents()[-1]["closed_s"] is not None, timeout_s=MOVE_LIMIT_S, what="the incident's end"
+        lambda: job.incidents()[-1]["closed_s"] is not None,
+        timeout_s=MOVE_LIMIT_S,
+        what="the incident to close",
     )
     incident = job.incidents()[-1]
-    said: dict[str, Any] = incident["evidence"]["moves"][0]
-    ready_s = asked_s + said["ready_s"] - said["asked_s"]
+    details: dict[str, Any] = incident["evidence"]["moves"][0]
+    ready_s = asked_s + details["ready_s"] - details["asked_s"]
     steps = [step for r in range(size.ranks) for step in steps_of(job.reader.reports.lines[r], first)]
     before = median(end - begin for begin, end in steps if end <= asked_s)
-    return Move(
+    return Migration(
         stall_s=max(end - begin for begin, end in steps if end > asked_s) - before,
         step_s=before,
         ready_s=ready_s - asked_s,
         preparing_s=[end - begin for begin, end in steps if end > asked_s and begin < ready_s],
-        background_bytes=int(said["copied_bytes"]),
+        background_bytes=int(details["copied_bytes"]),
         boundary_bytes=int(incident["transfer_bytes"]),
-        fits=bool(said["fits"]),
+        fits=bool(details["fits"]),
     )
 
 
@@ -200,13 +208,13 @@ def after_switch(job: LaunchedJob, rank: int, generation: int) -> list[Line]:
 
 
 def steps_of(lines: Sequence[Line], first: int) -> list[tuple[float, float]]:
-    """Begin and end of each step of a burst, but the first: it had paused."""
+    """Return the start and end time of each step in a burst, except the first, which includes the pause."""
     ordered = sorted((line for line in lines if line.step > first), key=lambda line: line.time_s)
     return [(line.time_s, later.time_s) for line, later in itertools.pairwise(ordered)]
 
 
 def figures(results: Sequence[Result], older: Mapping[str, float]) -> dict[str, float]:
-    """Of these results, beside what is known of other sizes."""
+    """Return the figures of `results`, merged with the `older` figures of other sizes."""
     found = dict(older)
     for one in results:
         name, moves = one.size.figure, one.moves
@@ -234,27 +242,27 @@ def figures(results: Sequence[Result], older: Mapping[str, float]) -> dict[str, 
     return found
 
 
-def main(chosen: Options, only: str = "") -> None:
+def main(options: Options, only: str = "") -> None:
     choice = random.Random(SEED)
     results = []
-    for size in plan(chosen.quick, only):
+    for size in plan(options.quick, only):
         with tempfile.TemporaryDirectory(prefix="keepstep-migration-") as name:
             results.append(measure(size, Path(name), choice))
     older = (
-        json.loads(chosen.json.read_text())["figures"]
-        if only and chosen.json and chosen.json.exists()
+        json.loads(options.json.read_text())["figures"]
+        if only and options.json and options.json.exists()
         else {}
     )
     found = figures(results, older)
     heads = (
         "job",
-        "moves",
+        "migrations",
         "stall s",
-        "at most",
+        "max s",
         "step s",
         "ready after s",
-        "speed meanwhile",
-        "ahead MB",
+        "preparation speed",
+        "pre-copied MB",
         "at the switch MB",
     )
     names = (
@@ -279,8 +287,8 @@ def main(chosen: Options, only: str = "") -> None:
         )
     print(table(heads, rows))
     print(
-        f"\n{sum(one.identical for one in results)} of {len(results)} jobs equal the undisturbed one bit for bit; steps "
-        f"computed again {sum(one.recomputed for one in results)}, lost {sum(one.lost for one in results)}"
+        f"\n{sum(one.identical for one in results)} of {len(results)} jobs match the baseline bit for bit; steps "
+        f"recomputed {sum(one.recomputed for one in results)}, lost {sum(one.lost for one in results)}"
     )
     for one in results:
         if not one.identical:
@@ -289,11 +297,11 @@ def main(chosen: Options, only: str = "") -> None:
             print(
                 f"{one.size.name}: {late} of {len(one.moves)} states were copied after the switch: a step was too short"
             )
-    conclude(chosen, found, {"choice": SEED}, ("psutil",))
+    write_results(options, found, {"choice": SEED}, ("psutil",))
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--size", choices=[size.key for size in SIZES], default="")
     size, sys.argv[1:] = parser.parse_known_args()
-    start(lambda chosen: main(chosen, size.size), __doc__)
+    start(lambda options: main(options, size.size), __doc__)

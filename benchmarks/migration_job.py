@@ -1,4 +1,4 @@
-"""The job that migration.py moves ranks of: a network of a given size under DDP that trains in bursts."""
+"""Workload of migration.py: a DDP model of configurable size that trains in bursts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import torch
-from network import block, spread
+from network import block, parallelize
 from permit import pause
 from torch import nn
 
@@ -29,7 +29,7 @@ def main() -> None:
     torch.manual_seed(0)
     sizes = [INPUTS] + [args.width] * args.layers
     blocks = [block(inputs, outputs) for inputs, outputs in pairwise(sizes)]
-    model = spread(blocks, nn.Linear(args.width, OUTPUTS), "ddp", run.world_size, run.device)
+    model = parallelize(blocks, nn.Linear(args.width, OUTPUTS), "ddp", run.world_size, run.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     run.protect(model=model, optimizer=optimizer)
     torch.manual_seed(100 + run.rank)

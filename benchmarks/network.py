@@ -1,4 +1,4 @@
-"""The small network of the jobs that are harmed, and the two ways in which it is spread over the ranks."""
+"""The small model of the fault-injection workloads, under DDP or HSDP."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 
 def block(inputs: int, outputs: int, *, norm: bool = False, dropout: float = 0.0) -> nn.Sequential:
-    """One hidden layer; with `norm` it has buffers of its own on every rank, with `dropout` it draws."""
+    """Return one hidden layer. `norm` adds per-rank buffers, and `dropout` makes it use the RNG."""
     parts: list[nn.Module] = [nn.Linear(inputs, outputs)]
     parts += [nn.BatchNorm1d(outputs)] if norm else []
     parts += [nn.Tanh()]
@@ -20,7 +20,7 @@ def block(inputs: int, outputs: int, *, norm: bool = False, dropout: float = 0.0
     return nn.Sequential(*parts)
 
 
-def spread(
+def parallelize(
     blocks: Sequence[nn.Module],
     head: nn.Module,
     parallel: str,
@@ -29,7 +29,7 @@ def spread(
     *,
     bucket_cap_mb: float | None = None,
 ) -> nn.Module:
-    """The whole network under DDP, or under HSDP with two shards and one FSDP unit for each block."""
+    """Wrap the model in DDP, or in HSDP with two shards and one FSDP unit per block."""
     model = nn.Sequential(*blocks, head).to(device)
     if parallel == "ddp":
         return DistributedDataParallel(model, bucket_cap_mb=bucket_cap_mb)

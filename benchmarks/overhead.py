@@ -1,26 +1,25 @@
-"""What Keepstep costs while nothing fails: step time under it, divided by that of plain DDP.
+"""Overhead without failures: step time under Keepstep divided by that of plain DDP.
 
-Three whole jobs live at the same time and train by turns, so that whatever else the machine does meets all of
-them. Two run under torchrun and never import Keepstep, one under `keepstep run`, with its agent and controller. A
-step is timed on rank 0, from the head of its iteration to the head of the next; the first steps of a turn and the
-first turn are left out. Each turn gives the median of its steps. With --quick, where most of the time goes into
-starting jobs, the same ones train a small and a large model by turns.
+Three jobs run at once and take turns to train, so that background load affects all of them. Two run under
+torchrun and never import Keepstep. One runs under `keepstep run`, with its agent and controller. Rank 0 times
+each step from the start of one iteration to the start of the next. Each turn yields its median step. The
+first turn and the first steps of every turn are discarded. With --quick, where start-up dominates, the same
+jobs train both the small and the large model.
 
-A core that others share changes its speed by up to a factor of two, several times a second or once in some seconds
-(measured with a loop that does nothing else). So turns are as short as they can be: a round is one turn of each job,
-its ratio that of Keepstep's turn to the mean of both plain ones, and the figure the median over hundreds of rounds.
-The two plain jobs are the same in everything: how far apart they come out is printed beside the ratio, since a cost
-below that is none that one run can show. Rounds are spread over several groups of three new jobs each, for what a
-process keeps for life, such as where its memory lies.
+On a shared core, the speed of an empty loop varies by up to 2x, at intervals from fractions of a second to
+several seconds, so turns are as short as possible. A round is one turn of each job. Its ratio is Keepstep's
+turn divided by the mean of the two plain turns, and the figure is the median over hundreds of rounds. The two
+plain jobs are identical, so their difference is printed as the noise floor. Rounds are spread over several
+groups of new jobs, to average out per-process effects such as memory placement.
 
-All jobs get the same number of threads and the same settings of the C library, without which it returns memory to the
-kernel after some steps and not after others. It asks for large pages: with small ones the steps of the larger model
-took a quarter longer.
+All jobs use the same thread count and malloc settings. Without these, glibc returns memory to the kernel
+after some steps but not others. They also request huge pages, without which steps of the larger model took
+25% longer.
 
-Keepstep runs gloo's threads under SCHED_BATCH, which shortens steps on busy cores. Under `chrt --batch 0` the plain jobs
-have that, too, and the ratio shows the cost of protection alone.
+Keepstep runs gloo's threads under SCHED_BATCH, which shortens steps on busy cores. Run this under `chrt
+--batch 0` to give the plain jobs the same benefit and isolate the cost of protection.
 
-With more than one node a step also waits for another node's word on its record: see acknowledgement.py.
+With several nodes, a step also waits for the backup node: see acknowledgement.py.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 
 JOB = Path(__file__).resolve().parent / "overhead_job.py"
 RANKS = 2
@@ -48,7 +47,7 @@ SETTINGS = {
     "MALLOC_TOP_PAD_": str(64 << 20),
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
-LEFT_OUT_TURNS = 1
+WARM_UP_TURNS = 1
 POLL_S = 0.003
 JOB_LIMIT_S = 900.0
 WORD = 8
@@ -56,34 +55,34 @@ WORD = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Size:
-    """A multilayer perceptron, and how many steps of each turn are its own."""
+    """A multilayer perceptron and the number of steps that it trains in each turn."""
 
     figure: str
     parameters: str
     width: int
     layers: int
     steps: int
-    left_out: int
+    warm_up: int
 
 
 SIZES = (
-    Size(figure="0p8m", parameters="0.8M", width=512, layers=4, steps=10, left_out=2),
-    Size(figure="16m", parameters="16M", width=1800, layers=6, steps=2, left_out=1),
+    Size(figure="0p8m", parameters="0.8M", width=512, layers=4, steps=10, warm_up=2),
+    Size(figure="16m", parameters="16M", width=1800, layers=6, steps=2, warm_up=1),
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much is measured."""
+    """The jobs, models and repeats to run."""
 
     groups: int  # for each of `sizes`
     turns: int
     jobs: tuple[str, ...]
-    sizes: tuple[tuple[Size, ...], ...]  # those that the same jobs train
+    sizes: tuple[tuple[Size, ...], ...]  # each inner tuple is trained by the same jobs
 
 
-WHOLE = Plan(groups=3, turns=60, jobs=JOBS, sizes=tuple((size,) for size in SIZES))
-# Without the second plain job its noise stays unknown.
+FULL = Plan(groups=3, turns=60, jobs=JOBS, sizes=tuple((size,) for size in SIZES))
+# Without the second plain job, noise is not measured.
 QUICK = Plan(groups=1, turns=7, jobs=JOBS[:2], sizes=(SIZES,))
 
 
@@ -99,7 +98,7 @@ class Rounds:
 
     @property
     def noise(self) -> float:
-        """How much longer the steps of the slower one of two equal jobs took: 0.02 is 2%."""
+        """Relative difference in step time between the two plain jobs (0.02 is 2%)."""
         slower = median(plain / again for plain, _, again in self.times)
         return max(slower, 1 / slower) - 1
 
@@ -114,9 +113,9 @@ class Rounds:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Group:
-    """The outcome of jobs that lived at the same time, for each size that they trained.
+    """Results of one group of concurrent jobs, per model size.
 
-    The launchers' parts of a core are those of their own job's turns.
+    Each launcher's CPU use is measured during its own job's turns.
     """
 
     rounds: dict[Size, Rounds]
@@ -125,7 +124,7 @@ class Group:
 
 
 def measure(plan: Plan, sizes: Sequence[Size], folder: Path) -> Group:
-    """Run the jobs by turns. Raises RuntimeError, with the end of the output, when one fails."""
+    """Run the jobs in turns. Raise RuntimeError with the tail of the output if one fails."""
     turns = folder / "turns"
     turns.write_bytes(bytes(WORD * (1 + RANKS)))
     results = {name: folder / f"{name}.json" for name in plan.jobs}
@@ -145,10 +144,12 @@ def measure(plan: Plan, sizes: Sequence[Size], folder: Path) -> Group:
                     stderr=subprocess.STDOUT,
                     env={**os.environ, **SETTINGS},
                 )
-        launchers = conduct(turns, plan.turns, [job.pid for job in jobs.values()], lambda: check(jobs, logs))
+        launchers = drive_turns(
+            turns, plan.turns, [job.pid for job in jobs.values()], lambda: check(jobs, logs)
+        )
         for name, job in jobs.items():
             if job.wait(60) != 0:
-                raise RuntimeError(f"the {name} job ended with {job.returncode}:\n{tail(logs[name])}")
+                raise RuntimeError(f"the {name} job exited with code {job.returncode}:\n{tail(logs[name])}")
     finally:
         for job in jobs.values():
             if job.poll() is None:
@@ -167,7 +168,7 @@ def measure(plan: Plan, sizes: Sequence[Size], folder: Path) -> Group:
 
 
 def launcher(name: str, folder: Path) -> list[str]:
-    """What starts the ranks of one job, up to the script's own arguments."""
+    """Return the command that starts a job, without the workload's arguments."""
     ranks = ("--nproc-per-node", str(RANKS))
     if name == "keepstep":
         logs = ("--log-dir", str(folder / "run"))
@@ -178,10 +179,12 @@ def launcher(name: str, folder: Path) -> list[str]:
     return [sys.executable, "-m", "torch.distributed.run", "--standalone", *ranks, str(JOB)]
 
 
-def conduct(turns: Path, rounds: int, launchers: list[int], check_alive: Callable[[], None]) -> list[float]:
-    """Open turn after turn as soon as both ranks of the job whose turn it was are done.
+def drive_turns(
+    turns: Path, rounds: int, launchers: list[int], check_alive: Callable[[], None]
+) -> list[float]:
+    """Start each turn as soon as both ranks have finished the previous one.
 
-    Returns the part of a core that each launcher (a process id) used during its own job's turns.
+    Returns the fraction of a core that each launcher (given by pid) used during its own job's turns.
     """
     deadline = time.monotonic() + JOB_LIMIT_S
     used_ns, turns_ns = [0] * len(launchers), [0] * len(launchers)
@@ -199,19 +202,19 @@ def conduct(turns: Path, rounds: int, launchers: list[int], check_alive: Callabl
                     break
                 check_alive()
                 if time.monotonic() > deadline:
-                    raise RuntimeError(f"turn {turn} was not done after {JOB_LIMIT_S:.0f} s")
+                    raise RuntimeError(f"turn {turn} did not finish within {JOB_LIMIT_S:.0f} s")
                 time.sleep(POLL_S)
             turns_ns[job] += time.monotonic_ns()
             used_ns[job] += cpu_ns(launchers[job])
             if turn < len(launchers):  # the first turn waits for the ranks to start
                 used_ns[job] = turns_ns[job] = 0
         file.seek(0)
-        file.write(((rounds + 1) * len(launchers)).to_bytes(WORD, sys.byteorder))  # all may end
+        file.write(((rounds + 1) * len(launchers)).to_bytes(WORD, sys.byteorder))  # let all jobs exit
     return [used / lasted for used, lasted in zip(used_ns, turns_ns, strict=True)]
 
 
 def cpu_ns(process: int) -> int:
-    """Time on a core of a process's main thread; 0 once it is gone."""
+    """Return the CPU time of a process's main thread, or 0 if it has exited."""
     try:
         return int(Path(f"/proc/{process}/schedstat").read_text().split()[0])
     except OSError:
@@ -221,7 +224,7 @@ def cpu_ns(process: int) -> int:
 def check(jobs: dict[str, subprocess.Popen[bytes]], logs: dict[str, Path]) -> None:
     for name, job in jobs.items():
         if job.poll() not in (None, 0):
-            raise RuntimeError(f"the {name} job ended with {job.returncode}:\n{tail(logs[name])}")
+            raise RuntimeError(f"the {name} job exited with code {job.returncode}:\n{tail(logs[name])}")
 
 
 def tail(log: Path, lines: int = 15) -> str:
@@ -229,16 +232,16 @@ def tail(log: Path, lines: int = 15) -> str:
 
 
 def turn_medians(times: list[float], plan: Plan, sizes: Sequence[Size]) -> dict[Size, list[float]]:
-    """A job's median step in each turn, in milliseconds.
+    """Return a job's median step time in each turn, in milliseconds.
 
-    Without the first turn: buckets are rebuilt in it, caches are cold.
+    The first turn is skipped, because caches are cold and DDP rebuilds its buckets.
     """
     length = sum(size.steps for size in sizes)
-    turns = [times[length * number : length * (number + 1)] for number in range(LEFT_OUT_TURNS, plan.turns)]
+    turns = [times[length * number : length * (number + 1)] for number in range(WARM_UP_TURNS, plan.turns)]
     medians, begin = {}, 0
     for size in sizes:
         end = begin + size.steps
-        medians[size] = [1000 * median(turn[begin + size.left_out : end]) for turn in turns]
+        medians[size] = [1000 * median(turn[begin + size.warm_up : end]) for turn in turns]
         begin = end
     return medians
 
@@ -254,8 +257,8 @@ def measure_all(plan: Plan) -> list[Group]:
     return groups
 
 
-def main(chosen: Options) -> None:
-    plan = QUICK if chosen.quick else WHOLE
+def main(options: Options) -> None:
+    plan = QUICK if options.quick else FULL
     groups = measure_all(plan)
     launcher_cores = median(group.launcher_cores for group in groups)
     torchrun_cores = median(group.torchrun_cores for group in groups)
@@ -287,15 +290,15 @@ def main(chosen: Options) -> None:
         "Keepstep ms",
         "ratio",
         "by group",
-        "equal jobs differ by",
+        "noise",
     )
     print(table(headings, rows))
     print(
-        "\nmedians over rounds of jobs that train by turns on the same machine\n"
-        f"not in the ratio, since it meets all jobs: agent and controller use {launcher_cores:.1%} of a core "
-        f"beside the ranks, torchrun {torchrun_cores:.1%}"
+        "\nmedians over rounds of jobs that take turns on the same machine\n"
+        f"not in the ratio, because it affects all jobs: agent and controller use {launcher_cores:.1%} of a core, "
+        f"torchrun {torchrun_cores:.1%}"
     )
-    conclude(chosen, figures)
+    write_results(options, figures)
 
 
 if __name__ == "__main__":

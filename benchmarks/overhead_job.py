@@ -1,11 +1,11 @@
-"""The job that overhead.py times: the same training loop with plain DDP, or with Keepstep around it."""
+"""Workload of overhead.py: the same training loop under plain DDP or under Keepstep."""
 # ruff: noqa: E402
 
 from __future__ import annotations
 
 import gc
 
-gc.disable()  # a third of PyTorch's import is looking for garbage among a million objects that stay
+gc.disable()  # garbage collection accounts for a third of PyTorch's import time
 
 import argparse
 import contextlib
@@ -22,13 +22,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-WAIT_S = 0.005  # whoever waits disturbs whoever trains
+WAIT_S = 0.005  # frequent polling would slow the job that is training
 WAIT_LIMIT_S = 900.0
 INPUTS, OUTPUTS, BATCH = 64, 16, 32
 
 
 class Turns:
-    """The shared file of the jobs: word 0 is the turn's number, word 1 + rank says "my turn is done".
+    """Turn-taking through a shared file. Word 0 is the current turn, and word 1 + rank marks that rank done.
 
     Turn t belongs to job t % jobs. Each word has one writer.
     """
@@ -49,13 +49,13 @@ class Turns:
             time.sleep(WAIT_S)
 
     def done(self) -> None:
-        """This rank has finished its turn."""
+        """Mark this rank's turn as finished."""
         self._words[self._word] = self._next + 1
         self._next += self._jobs
 
 
 def build(width: int, layers: int) -> nn.Sequential:
-    """A multilayer perceptron with `layers` hidden layers."""
+    """Return a multilayer perceptron with `layers` hidden layers."""
     sizes = [INPUTS, *[width] * layers, OUTPUTS]
     parts: list[nn.Module] = []
     for inputs, outputs in zip(sizes, sizes[1:], strict=False):  # noqa: RUF007
@@ -64,7 +64,7 @@ def build(width: int, layers: int) -> nn.Sequential:
 
 
 def train(args: argparse.Namespace, turns: Turns, run: Any, rank: int) -> list[float]:
-    """Seconds of each step of this rank. `run` is None for plain DDP."""
+    """Train and return the duration of each step in seconds. `run` is None for plain DDP."""
     torch.manual_seed(0)
     models = [DistributedDataParallel(build(width, layers)) for width, layers, _ in args.model]
     optimizers = [torch.optim.AdamW(model.parameters(), lr=1e-3) for model in models]
@@ -97,7 +97,7 @@ def train(args: argparse.Namespace, turns: Turns, run: Any, rank: int) -> list[f
             optimizer.zero_grad()
     ends.append(time.perf_counter())
     turns.done()
-    turns.wait()  # for a turn that is everybody's: a process that ends disturbs whoever trains
+    turns.wait()  # exit together: an exiting process would slow the job that is training
     return [end - begin for begin, end in zip(begins, ends, strict=True)]
 
 
@@ -114,7 +114,7 @@ def main() -> None:
         nargs=3,
         action="append",
         metavar=("WIDTH", "LAYERS", "STEPS"),
-        help="one that is trained for so many steps in each turn",
+        help="a model to train for STEPS steps in each turn",
     )
     args = parser.parse_args()
     gc.freeze()
@@ -125,7 +125,7 @@ def main() -> None:
         run: Any = keepstep.init()
         rank = run.rank
         if not run.is_protected:
-            raise SystemExit("this job was to run under `keepstep run`")
+            raise SystemExit("--keepstep requires `keepstep run`")
     else:
         dist.init_process_group("gloo")
         run, rank = None, dist.get_rank()

@@ -1,10 +1,12 @@
-"""Keepstep beside what else survives a failure: one job, one schedule of faults, one clock.
+"""Compare Keepstep with other fault-tolerance systems on the same job and fault schedule.
 
-A GPT of 4.8 million parameters learns Python's standard library on 3 ranks, and is harmed at the same steps under
-every system: rank 1 is killed, rank 0 crashes, rank 2 hangs. A whole run ends within --minutes and writes
-docs/comparison.md; what does not get through is said there, after a second try. `--only NAME` measures one system and
-merges it into the file of --json; of several such runs that one counts during which other programs had least of the
-machine. Everything is divided by the plain run, so a whole run does that after every second system.
+A GPT with 4.8 million parameters trains on Python's standard library on 3 ranks. Under every system, at the
+same steps, rank 1 is killed, rank 0 crashes and rank 2 hangs. A full run finishes within --minutes and writes
+the comparison page, which also lists systems that failed twice.
+
+`--only NAME` measures one system and merges it into the --json file. Of several such runs, the one with the
+least background load is kept. All figures are relative to plain DDP, so a full run repeats that after every
+second system.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import budgets
 import peers_environment
 import peers_page
 from common import table, versions
-from peers_figures import Result, figures, look_beside, result_of
+from peers_figures import Result, attach_adjacent_baselines, figures, result_of
 from peers_runs import SEED, Fault, Run, System
 from peers_schedule import Schedule, Turn, usual_s
 
@@ -34,10 +36,10 @@ from keepstep.tools.local_job import JobFailed, stoppable
 STEPS, QUICK_STEPS = 280, 14
 EVERY = (10, 50)  # steps between two checkpoints
 TOTAL_MINUTES, QUICK_LIMIT_S = 30.0, 25.0
-# On average half an interval after a checkpoint, for both intervals: what a random moment would cost.
+# On average the faults fall half an interval after a checkpoint, for both intervals, as random faults would.
 FAULTS = (
     Fault(step=76, rank=1, signal=signal.SIGKILL),
-    Fault(step=105, rank=0, signal=signal.SIGABRT),  # how C++ gives up, NCCL's watchdog for one
+    Fault(step=105, rank=0, signal=signal.SIGABRT),  # as in a C++ abort, such as NCCL's watchdog
     Fault(step=194, rank=2, signal=signal.SIGSTOP),
 )
 QUICK_FAULTS = (Fault(step=9, rank=1, signal=signal.SIGKILL),)
@@ -46,10 +48,10 @@ QUICK = ("plain", "keepstep", "torchft")
 
 
 def systems() -> list[System]:
-    """In the order of the table. The first is what the others are compared with."""
+    """Return the systems in table order. The first is the baseline."""
     often, rarely = ({"PEERS_SAVE_EVERY": str(steps)} for steps in EVERY)
-    # Two survivors may wait for each other when a third dies in mid-message: this timeout is then what frees them.
-    # NVRx's ranks also have to meet within it when they start again.
+    # If a rank dies mid-message, two survivors can wait for each other until this timeout expires. NVRx's
+    # ranks must also rendezvous within it when they restart.
     with_spare = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "3", "PEERS_MODE": "FIXED_WITH_SPARES"}
     shrinking = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "2", "PEERS_MODE": "DYNAMIC"}
     in_process = often | {"PEERS_TIMEOUT_S": "2"}
@@ -63,26 +65,26 @@ def systems() -> list[System]:
         System(name="torchrun", title=f"torchrun, a checkpoint every {EVERY[0]} steps", script=checkpoint, environment=often),
         System(name="torchrun-rarely", title=f"torchrun, a checkpoint every {EVERY[1]} steps", script=checkpoint, environment=rarely),
         System(name="torchft", title="torchft, a computing spare", script=torchft, how="torchft", peer=True, spares=1, environment=with_spare),
-        System(name="torchft-shrinking", title="torchft, no spare: goes on with fewer", script=torchft, how="torchft", peer=True, environment=shrinking),
+        System(name="torchft-shrinking", title="torchft, no spare: continues with fewer ranks", script=torchft, how="torchft", peer=True, environment=shrinking),
         System(name="nvrx", title=f"NVRx in-process restart, a checkpoint every {EVERY[0]} steps", script="peers_nvrx.py", how="nvrx", peer=True, spares=len(FAULTS), environment=in_process),
     ]
     # fmt: on
 
 
 def measure(system: System, steps: int, faults: Sequence[Fault], limit_s: float, log: Path) -> Result:
-    """One run. A system that does not get through has a `failure` and no figures; its output is then in `log`."""
+    """Run one system. If it fails, the result has only a `failure`, and its output is saved to `log`."""
     with tempfile.TemporaryDirectory(prefix="keepstep-peers-", ignore_cleanup_errors=True) as name:
         try:
             with Run(system, steps, Path(name), peers_environment.PYTHON) as run:
                 return result_of(system, run.train(faults if system.faults else [], limit_s), steps)
         except JobFailed as error:
             failure = str(error)
-        except Exception as error:  # whatever it is, the other systems are still to be measured
+        except Exception as error:  # still measure the other systems
             traceback.print_exc()
             failure = f"the benchmark failed: {error!r}"
         log.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(Path(name) / "console.txt", log)
-        print(f"its output: {log}")
+        print(f"output saved to {log}")
         return Result(name=system.name, title=system.title, failure=failure)
 
 
@@ -90,23 +92,23 @@ def arguments() -> argparse.Namespace:
     names = [system.name for system in systems()]
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument(
-        "--quick", action="store_true", help=f"{', '.join(QUICK)} with one fault: ends within 50 s"
+        "--quick", action="store_true", help=f"run {', '.join(QUICK)} with one fault and finish within 50 s"
     )
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", default=JSON, help="write the figures there (%(default)s)"
+        "--json", type=Path, metavar="FILE", default=JSON, help="output file (default: %(default)s)"
     )
     parser.add_argument(
-        "--only", choices=names, action="append", help="measure this one and keep the rest of FILE"
+        "--only", choices=names, action="append", help="measure only this system and keep the rest of FILE"
     )
     parser.add_argument(
-        "--minutes", type=float, default=TOTAL_MINUTES, help="end within that time (%(default)s)"
+        "--minutes", type=float, default=TOTAL_MINUTES, help="time limit (default: %(default)s)"
     )
-    parser.add_argument("--page", action="store_true", help="measure nothing: write the page from FILE again")
+    parser.add_argument("--page", action="store_true", help="only regenerate the page from FILE")
     return parser.parse_args()
 
 
-def main(chosen: argparse.Namespace) -> None:
-    steps, faults = (QUICK_STEPS, QUICK_FAULTS) if chosen.quick else (STEPS, FAULTS)
+def main(args: argparse.Namespace) -> None:
+    steps, faults = (QUICK_STEPS, QUICK_FAULTS) if args.quick else (STEPS, FAULTS)
     plan = {
         "steps": steps,
         "faults": [str(fault) for fault in faults],
@@ -114,30 +116,28 @@ def main(chosen: argparse.Namespace) -> None:
         "peers": peers_environment.pins(),
         "versions": versions(),
     }
-    names = chosen.only or (QUICK if chosen.quick else [system.name for system in systems()])
+    names = args.only or (QUICK if args.quick else [system.name for system in systems()])
     done: dict[str, Result] = {}
-    if (chosen.only or chosen.page) and chosen.json.exists():
-        file: dict[str, Any] = json.loads(chosen.json.read_text())
-        if chosen.page or file["plan"] == plan:
+    if (args.only or args.page) and args.json.exists():
+        file: dict[str, Any] = json.loads(args.json.read_text())
+        if args.page or file["plan"] == plan:
             plan, done = file["plan"], {name: Result(**values) for name, values in file["runs"].items()}
         else:
-            print(f"{chosen.json} is of another plan or machine: only what is measured now is kept")
-    if not chosen.page:
+            print(f"{args.json} is from another plan or machine; discarding its results")
+    if not args.page:
         ahead = [system.name for system in systems() if system.name in names]
-        measure_all(
-            ahead if chosen.only or chosen.quick else with_more_plain(ahead), faults, plan, done, chosen
-        )
+        measure_all(ahead if args.only or args.quick else with_more_plain(ahead), faults, plan, done, args)
     rows = peers_page.rows([done[system.name] for system in systems() if system.name in done])
     print("\n" + table(peers_page.HEADINGS, rows))
-    if not chosen.quick and peers_page.enough(done):
+    if not args.quick and peers_page.enough(done):
         peers_page.write(done, {system.name: system.title for system in systems()}, plan)
         print(f"\nwritten: {peers_page.PAGE} and {peers_page.CHART}")
-    if not chosen.page:
-        budgets.hold(figures(done), quick=chosen.quick, benchmark="" if chosen.only else "peers")
+    if not args.page:
+        budgets.enforce(figures(done), quick=args.quick, benchmark="" if args.only else "peers")
 
 
 def with_more_plain(names: Sequence[str]) -> list[str]:
-    """The plain run, which stands first, after every second system as well: each has one just before or after it."""
+    """Repeat the plain run (the first name) after every second system, so that each is adjacent to one."""
     plain, *others = names
     return [plain, *(name for at in range(0, len(others), 2) for name in (*others[at : at + 2], plain))]
 
@@ -147,63 +147,65 @@ def measure_all(
     faults: Sequence[Fault],
     plan: dict[str, Any],
     done: dict[str, Result],
-    chosen: argparse.Namespace,
+    args: argparse.Namespace,
 ) -> None:
-    """Fills `done` and its file, one system after the other."""
+    """Measure the systems in order, and save the results to `done` and the JSON file."""
     by_name = {system.name: system for system in systems()}
-    schedule = Schedule(names, chosen.minutes * 60)
+    schedule = Schedule(names, args.minutes * 60)
     begun_s, ran = time.monotonic(), list[Result]()
     while turn := schedule.next(time.monotonic() - begun_s, plain_s(done)):
         system = by_name[turn.name]
-        left_s = begun_s + chosen.minutes * 60 - time.monotonic()
+        left_s = begun_s + args.minutes * 60 - time.monotonic()
         expected_s = turn.ahead * usual_s(plain_s(done))
         print(
-            system.title if chosen.quick else announcement(turn, system.title, expected_s, left_s), flush=True
+            system.title if args.quick else progress_line(turn, system.title, expected_s, left_s), flush=True
         )
-        limit_s = QUICK_LIMIT_S if chosen.quick else turn.limit_s
-        if chosen.quick and system.peer and not peers_environment.ready():
-            missing = "its environment is not there yet: run once without --quick, or with --only torchft"
+        limit_s = QUICK_LIMIT_S if args.quick else turn.limit_s
+        if args.quick and system.peer and not peers_environment.ready():
+            missing = "its environment is not installed: run once without --quick, or with --only torchft"
             result = Result(name=system.name, title=system.title, failure=missing)
         else:
-            log = chosen.json.with_name(f"peers-{system.name}.txt")
+            log = args.json.with_name(f"peers-{system.name}.txt")
             result = one(system, plan["steps"], faults, limit_s, log)
         print(f"  {result.summary()}", flush=True)
-        if result.failure and not chosen.quick:
+        if result.failure and not args.quick:
             schedule.failed(turn)
         ran.append(result)
-        look_beside(ran)
+        attach_adjacent_baselines(ran)
         plain_runs = [one for one in ran if one.name == system.name == "plain"]
-        done[system.name] = middle(plain_runs) if plain_runs[1:] else better(done.get(system.name), result)
-        save(chosen.json, plan, done)
+        done[system.name] = (
+            median_run(plain_runs) if plain_runs[1:] else better(done.get(system.name), result)
+        )
+        save(args.json, plan, done)
     for name in schedule.left_out():
-        print(f"{by_name[name].title}: no time is left for it")
+        print(f"{by_name[name].title}: skipped, out of time")
         done.setdefault(name, Result(name=name, title=by_name[name].title, failure="no time was left for it"))
-    save(chosen.json, plan, done)
+    save(args.json, plan, done)
 
 
 def plain_s(done: dict[str, Result]) -> float:
-    """The plain run's time to finish, 0 while it is unknown."""
+    """Return the duration of the plain run, or 0 if it has not run yet."""
     return done["plain"].finish_s if "plain" in done else 0.0
 
 
-def announcement(turn: Turn, title: str, expected_s: float, left_s: float) -> str:
-    """`expected_s` and `left_s`: for this system and all that follow."""
-    again = ", another try" if turn.repeat else ""
+def progress_line(turn: Turn, title: str, expected_s: float, left_s: float) -> str:
+    """Return a progress line. `expected_s` and `left_s` cover this system and all later ones."""
+    again = ", retry" if turn.repeat else ""
     head = f"[{turn.number}/{turn.number + turn.ahead - 1}] {title}{again}: at most {clock(turn.limit_s)}"
-    return f"{head}. To the end about {clock(min(expected_s, left_s))}, at most {clock(left_s)}"
+    return f"{head}. Remaining: about {clock(min(expected_s, left_s))}, at most {clock(left_s)}"
 
 
 def clock(seconds: float) -> str:
     return "{}:{:02}".format(*divmod(round(seconds), 60))
 
 
-def middle(runs: Sequence[Result]) -> Result:
-    """The run whose time to finish is the median; of two the sooner one. It remembers the others."""
+def median_run(runs: Sequence[Result]) -> Result:
+    """Return the run with the (lower) median duration, and record the rest in its `other_runs`."""
     in_order = sorted(runs, key=lambda run: (bool(run.failure), run.finish_s))
     through = sum(not run.failure for run in runs)
-    chosen = in_order[max(0, through - 1) // 2]
-    chosen.other_runs = [outcome_of(run) for run in in_order if run is not chosen]
-    return chosen
+    kept = in_order[max(0, through - 1) // 2]
+    kept.other_runs = [outcome_of(run) for run in in_order if run is not kept]
+    return kept
 
 
 def outcome_of(run: Result) -> str:
@@ -211,7 +213,7 @@ def outcome_of(run: Result) -> str:
 
 
 def better(before: Result | None, now: Result) -> Result:
-    """Of two runs of one system the one that counts, which remembers what the other came to."""
+    """Return the run to keep out of two of one system, and record the other in its `other_runs`."""
     if before is None:
         return now
     if now.failure or (not before.failure and before.others_share < now.others_share):
@@ -223,7 +225,7 @@ def better(before: Result | None, now: Result) -> Result:
 
 
 def one(system: System, steps: int, faults: Sequence[Fault], limit_s: float, log: Path) -> Result:
-    """`measure`, unless what the peers need cannot be had."""
+    """Install the peer environment if the system needs it, then measure the system."""
     if system.peer:
         try:
             peers_environment.prepare()

@@ -1,4 +1,4 @@
-"""peers_plain.py with torch.distributed.checkpoint: torchrun restarts it, and it goes on from the newest checkpoint."""
+"""The plain script with torch.distributed.checkpoint. torchrun restarts it from the newest checkpoint."""
 
 from datetime import timedelta
 

@@ -1,6 +1,7 @@
-"""The peers' own environment, build/peers-venv: their pins clash with ours, their torch has to be the one we use.
+"""The virtual environment of the compared systems, build/peers-venv.
 
-What it needs stands in pyproject.toml, extra `peers`. torch comes from the environment that runs the benchmark.
+Their requirements (the `peers` extra in pyproject.toml) conflict with ours. torch is shared with the
+environment that runs the benchmark, so that all systems use the same build.
 """
 
 from __future__ import annotations
@@ -19,26 +20,26 @@ STAMP = FOLDER / "installed.txt"
 
 
 def pins() -> list[str]:
-    """The extra's requirements, exact versions."""
+    """Return the pinned requirements of the `peers` extra."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     found: list[str] = project["optional-dependencies"]["peers"]
     return found
 
 
 def ready() -> bool:
-    """Whether the environment is there with the versions that are asked for."""
+    """Return whether the environment exists with the pinned versions."""
     return STAMP.exists() and STAMP.read_text() == "\n".join(pins())
 
 
 def prepare() -> None:
-    """Make the environment unless it is there. Raises CalledProcessError when pip cannot."""
+    """Create the environment if necessary. Raises CalledProcessError if pip fails."""
     if ready():
         return
-    print(f"making {FOLDER.relative_to(ROOT)} with {', '.join(pins())}", flush=True)
+    print(f"creating {FOLDER.relative_to(ROOT)} with {', '.join(pins())}", flush=True)
     venv.create(FOLDER, clear=True)
     ours = Path(sysconfig.get_path("purelib"))
     theirs = FOLDER / ours.relative_to(sys.prefix)
-    (theirs / "ours.pth").write_text(f"{ours}\n")  # stands last in sys.path: what is installed here wins
+    (theirs / "ours.pth").write_text(f"{ours}\n")  # last in sys.path, so the peers' packages win
     subprocess.run(
         [sys.executable, "-m", "pip", "--python", str(PYTHON), "install", "--quiet", *pins()],
         check=True,

@@ -1,4 +1,4 @@
-"""What a run of peers.py came to, from its steps alone: the same arithmetic for every system."""
+"""Compute the comparison's figures from step logs, in the same way for every system."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from peers_runs import Outcome, Step, System
 
 HERE = Path(__file__).resolve().parent
 PLAIN = HERE / "peers_plain.py"
-WHOLE = 0.99  # of the data: a killed rank may take a line of its log along
+WHOLE = 0.99  # share of the data that counts as all of it; a killed rank may lose a log line
 
 
 @dataclass(slots=True, kw_only=True)
 class Result:
-    """The figures of one system; with a `failure`, none.
+    """The figures of one system. They are unset if `failure` is set.
 
-    `recoveries_s`: from each signal to the end of the next new step. `losses`: "step/shard" -> loss, hexadecimal.
-    `progress`: (seconds, steps done) whenever a step was new. `other_runs`: what its runs came to that do not count.
-    `beside`: finish_s, step_s and tokens_per_s of the plain runs just before and after it, their means.
+    Attributes:
+        recoveries_s: Time from each signal to the end of the next new step.
+        losses: Hexadecimal loss by "step/shard".
+        progress: (seconds, steps done) at each new step.
+        other_runs: Outcomes of this system's discarded runs.
+        beside: Mean finish_s, step_s and tokens_per_s of the plain runs just before and after.
     """
 
     name: str
@@ -35,7 +38,7 @@ class Result:
     tokens_per_s: float = 0.0
     peak_bytes: int = 0
     lines: int = 0
-    others_share: float = 0.0  # of the machine's cores, what other programs took meanwhile
+    others_share: float = 0.0  # fraction of all cores used by other programs
     last_loss: float = 0.0
     losses: dict[str, str] = field(default_factory=dict)
     progress: list[tuple[float, int]] = field(default_factory=list)
@@ -46,14 +49,17 @@ class Result:
         return asdict(self)
 
     def goodput(self, steps: int) -> float:
-        """The share of its time that went into steps that counted, at its own pace."""
+        """Return the fraction of the run spent on useful steps, at this system's own step time."""
         return min(1.0, steps * self.step_s / self.finish_s)
 
     def summary(self) -> str:
         if self.failure:
             return self.failure
         times = ", ".join(f"{seconds:.2f}" for seconds in self.recoveries_s)
-        return f"{self.finish_s:.1f} s; to a new step after each fault: {times or 'no faults'} s; others had {self.others_share:.0%} of the machine"
+        return (
+            f"{self.finish_s:.1f} s; recoveries: {times or 'no faults'} s; background load "
+            f"{self.others_share:.0%}"
+        )
 
 
 def result_of(system: System, outcome: Outcome, steps: int) -> Result:
@@ -61,13 +67,13 @@ def result_of(system: System, outcome: Outcome, steps: int) -> Result:
     begun_s = min(line.begun_s for line in lines)
     counted = {(line.step, line.shard): line for line in lines}  # the last one counts
     finish_s = lines[-1].ended_s - begun_s
-    first_harm_s = min(outcome.harmed_s, default=float("inf"))
+    first_fault_s = min(outcome.fault_times_s, default=float("inf"))
     return Result(
         name=system.name,
         title=system.title,
         finish_s=finish_s,
-        step_s=pace(lines, first_harm_s),
-        recoveries_s=[recovery_s(lines, at_s) for at_s in outcome.harmed_s],
+        step_s=median_step_s(lines, first_fault_s),
+        recoveries_s=[recovery_s(lines, at_s) for at_s in outcome.fault_times_s],
         recomputed=len({line.step for line in lines if line is not counted[line.step, line.shard]}),
         tokens_per_s=sum(line.tokens for line in counted.values()) / finish_s,
         peak_bytes=outcome.peak_bytes,
@@ -79,16 +85,21 @@ def result_of(system: System, outcome: Outcome, steps: int) -> Result:
     )
 
 
-def pace(lines: list[Step], until_s: float) -> float:
-    """Seconds from one step's end to the next one's, median, without faults and without the first five steps."""
+def median_step_s(lines: list[Step], until_s: float) -> float:
+    """Return the median step time in seconds before `until_s`, skipping the first five steps."""
     ends = [line.ended_s for line in lines if line.shard == 0 and line.ended_s < until_s][5:]
     return median(after - before for before, after in zip(ends, ends[1:], strict=False))  # noqa: RUF007
 
 
-def recovery_s(lines: list[Step], harmed_s: float) -> float:
-    """Until the end of the first step that is new: begun after the signal, and never finished before it."""
-    done = max((line.step for line in lines if line.begun_s <= harmed_s), default=-1)
-    return next(line.ended_s for line in lines if line.begun_s > harmed_s and line.step > done) - harmed_s
+def recovery_s(lines: list[Step], fault_times_s: float) -> float:
+    """Return the time until the end of the first step that began after the signal and had not been done
+    before.
+    """
+    done = max((line.step for line in lines if line.begun_s <= fault_times_s), default=-1)
+    return (
+        next(line.ended_s for line in lines if line.begun_s > fault_times_s and line.step > done)
+        - fault_times_s
+    )
 
 
 def progress(lines: list[Step], begun_s: float) -> list[tuple[float, int]]:
@@ -100,7 +111,7 @@ def progress(lines: list[Step], begun_s: float) -> list[tuple[float, int]]:
 
 
 def changed_lines(script: Path) -> int:
-    """Lines that are new or different beside the plain script, without its first sentence and the log."""
+    """Count the lines added or changed relative to the plain script, ignoring the docstring and logging."""
     plain, other = (
         [
             line.strip()
@@ -113,9 +124,9 @@ def changed_lines(script: Path) -> int:
 
 
 def identical(result: Result, plain: Result) -> bool:
-    """Whether every loss that was noted is the plain run's, and no more are missing than there were faults.
+    """Return whether all logged losses match the plain run, with at most one missing per fault.
 
-    A rank writes its line after the update: one that is killed in between takes it along.
+    A rank logs after its update, so a kill between the two loses that line.
     """
     missing = plain.losses.keys() - result.losses.keys()
     same = all(plain.losses.get(key) == loss for key, loss in result.losses.items())
@@ -123,12 +134,12 @@ def identical(result: Result, plain: Result) -> bool:
 
 
 def data_share(result: Result, plain: Result) -> float:
-    """How much of what the plain run trained on; less where a system goes on with fewer ranks."""
+    """Return the fraction of the plain run's data that was trained on. It is below 1 if the job shrank."""
     return len(result.losses) / len(plain.losses)
 
 
 def percentile(values: list[float], share: float) -> float:
-    """By linear interpolation between the nearest two."""
+    """Return a percentile, using linear interpolation."""
     ordered = sorted(values)
     at = share * (len(ordered) - 1)
     below = int(at)
@@ -136,8 +147,11 @@ def percentile(values: list[float], share: float) -> float:
     return ordered[below] + (at - below) * (ordered[above] - ordered[below])
 
 
-def look_beside(ran: Sequence[Result]) -> None:
-    """Give each run its `beside`: a machine that others share has better and worse minutes. `ran`: in that order."""
+def attach_adjacent_baselines(ran: Sequence[Result]) -> None:
+    """Set each run's `beside` from the adjacent plain runs, because a shared machine's speed drifts.
+
+    `ran` must be in chronological order.
+    """
     plain = [at for at, one in enumerate(ran) if one.name == "plain" and not one.failure]
     for at, one in enumerate(ran):
         near = [*[other for other in plain if other < at][-1:], *[other for other in plain if other > at][:1]]
@@ -147,33 +161,35 @@ def look_beside(ran: Sequence[Result]) -> None:
 
 
 def to_plain(one: Result, plain: Result, name: str) -> float:
-    """One of the figures in `beside` ÷ the plain runs'."""
+    """Return the figure `name` divided by that of the adjacent plain runs."""
     value: float = getattr(one, name) / one.beside.get(name, getattr(plain, name))
     return value
 
 
 def best(results: Mapping[str, Result], system: str) -> list[Result]:
-    """Every configuration of one system that came through."""
+    """Return the configurations of `system` that finished."""
     return [one for name, one in results.items() if name.split("-")[0] == system and not one.failure]
 
 
 def figures(results: Mapping[str, Result]) -> dict[str, float]:
-    """`X_s`: median from kill to new step; `finish_ratio_X`: time to finish ÷ the plain run's. Each system's best.
+    """Return the best figures of each system X.
 
-    Who leaves data out is done sooner, but not with the same job; and who goes on with fewer ranks has brought none back.
+    `X_s` is the median time from a fault to a new step, and `finish_ratio_X` the duration relative to the
+    plain run. Both exclude configurations that continue with fewer ranks, which skip data and replace no
+    rank.
     """
     found: dict[str, float] = {}
     plain = results.get("plain")
     for system in ("keepstep", "torchrun", "torchft", "nvrx"):
-        came_through = best(results, system)
-        if not came_through:
+        finished = best(results, system)
+        if not finished:
             continue
-        found[f"{system}_recomputed"] = min(one.recomputed for one in came_through)
+        found[f"{system}_recomputed"] = min(one.recomputed for one in finished)
         if plain is None or plain.failure:
-            found[f"{system}_s"] = min(median(one.recoveries_s) for one in came_through)
+            found[f"{system}_s"] = min(median(one.recoveries_s) for one in finished)
             continue
-        if whole := [one for one in came_through if data_share(one, plain) >= WHOLE]:
+        if whole := [one for one in finished if data_share(one, plain) >= WHOLE]:
             found[f"{system}_s"] = min(median(one.recoveries_s) for one in whole)
             found[f"finish_ratio_{system}"] = min(to_plain(one, plain, "finish_s") for one in whole)
-        found[f"step_ratio_{system}"] = min(to_plain(one, plain, "step_s") for one in came_through)
+        found[f"step_ratio_{system}"] = min(to_plain(one, plain, "step_s") for one in finished)
     return found

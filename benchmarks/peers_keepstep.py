@@ -1,4 +1,4 @@
-"""peers_plain.py with Keepstep."""
+"""The plain script with Keepstep."""
 
 import os
 

@@ -1,7 +1,8 @@
-"""peers_plain.py with NVRx's in-process restart: survivors call the training function again, reserve ranks fill up.
+"""The plain script with NVRx's in-process restart: survivors re-enter training and reserve ranks fill the
+gaps.
 
-The state comes from a checkpoint of rank 0, as in NVRx's own examples. `--host PORT` is the store of both the
-wrapper and the process groups, outside of the ranks, so that rank 0 may die like any other.
+State is restored from rank 0's checkpoint, as in NVRx's examples. `--host PORT` runs the store of the wrapper
+and the process groups outside the ranks, so that rank 0 can fail like any other.
 """
 
 import os
@@ -20,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 
 class OutsideStore(TCPStore):
-    """A client of the store that `--host` keeps."""
+    """A client of the store that `--host` runs."""
 
     TCP_STORE_HOST_RANK = -1
 

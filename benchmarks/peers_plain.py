@@ -1,4 +1,4 @@
-"""The script that peers.py compares the others with: DDP as everybody writes it, and nothing that survives a failure."""
+"""The baseline script of the comparison: standard DDP without fault tolerance."""
 
 import torch
 import torch.distributed as dist

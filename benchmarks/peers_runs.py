@@ -1,6 +1,6 @@
-"""Starts the compared systems as their users would, harms them by one schedule, and reads what their steps say.
+"""Launch each compared system as its users would, inject the scheduled faults and collect the step logs.
 
-The clock is the same for all: peers_shared.StepLog, written in the training processes, one line per applied step.
+All systems are timed by `shared.StepLog`, to which the training processes write one line per applied step.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from keepstep.tools.local_job import JobFailed
 
 HERE = Path(__file__).resolve().parent
 RANKS = 3
-TIMEOUT_S = 5.0  # of a collective under torchrun: what frees it from a rank that hangs
-RESTARTS = 10  # that torchrun may do
+TIMEOUT_S = 5.0  # collective timeout under torchrun, which is how it detects a hang
+RESTARTS = 10  # torchrun's --max-restarts
 SEED = 1
 POLL_S, MEMORY_EVERY_S, LAST_SHARDS_S = 0.02, 2.0, 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One way to run the job. `peer`: it needs the peers' own environment."""
+    """One way to run the job. If `peer`, it needs the peer environment."""
 
     name: str
     title: str
@@ -45,7 +45,7 @@ class System:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """A signal to whoever plays `rank`, somewhere within the step after `step`."""
+    """A signal sent to the worker of `rank`, at a random point in the step after `step`."""
 
     step: int
     rank: int
@@ -57,7 +57,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One applied update of one shard of the data. Times in seconds of the machine's monotonic clock."""
+    """One applied update for one data shard. Times are monotonic, in seconds."""
 
     pid: int
     step: int
@@ -70,19 +70,19 @@ class Step:
 
 @dataclass(slots=True)
 class Outcome:
-    """All steps of a run in the order of their ends, and when it was harmed.
+    """The steps of a run, ordered by end time, and the times of its faults.
 
-    `others_share`: of all cores, what went into processes that are not the run's.
+    `others_share` is the fraction of all cores used by unrelated processes.
     """
 
     steps: list[Step] = field(default_factory=list)
-    harmed_s: list[float] = field(default_factory=list)
+    fault_times_s: list[float] = field(default_factory=list)
     peak_bytes: int = 0
     others_share: float = 0.0
 
 
 class Run:
-    """One system at work; leave the `with` block and nothing of it is left."""
+    """A running system. Leaving the `with` block kills all its processes."""
 
     def __init__(self, system: System, steps: int, folder: Path, python: Path) -> None:
         self.system, self.folder, self.steps = system, folder, steps
@@ -112,8 +112,8 @@ class Run:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for _again in range(3):  # one may have started another meanwhile
-            family = self._family()
+        for _again in range(3):  # a process may have started another meanwhile
+            family = self._all_processes()
             for process in family:
                 _kill(process)
             psutil.wait_procs(family, timeout=10)
@@ -121,7 +121,7 @@ class Run:
             process.wait(10)
         self._log.close()
 
-    # ---- how each is started --------------------------------------------------------------------
+    # ---- launching ----
 
     def _spawn(self, command: Sequence[str], **environment: str) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(
@@ -143,7 +143,7 @@ class Run:
             "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}", self._script,
         ]
         # fmt: on
-        # With the agent's own store, gloo's keys of the last start are read again (pytorch#135712).
+        # With the torchrun agent's store, gloo reads stale keys after a restart (pytorch#135712).
         self._spawn(command, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
 
     def _start_keepstep(self) -> None:
@@ -157,7 +157,7 @@ class Run:
 
     def _start_torchft(self) -> None:
         port = free_port()
-        self._environment["RUST_LOG"] = "warn"  # else several lines a step from every replica
+        self._environment["RUST_LOG"] = "warn"  # otherwise every replica logs several lines per step
         # fmt: off
         self._spawn([
             str(Path(self._python).with_name("torchft_lighthouse")), "--bind", f"127.0.0.1:{port}",
@@ -181,15 +181,16 @@ class Run:
                 WORLD_SIZE=str(world),
                 MASTER_ADDR="127.0.0.1",
                 MASTER_PORT=port,
-                TORCH_CPP_LOG_LEVEL="error",  # else every wait for the store that is repeated is a warning
+                TORCH_CPP_LOG_LEVEL="error",  # otherwise every retried store wait logs a warning
             )
 
-    # ---- what is seen of it ---------------------------------------------------------------------
+    # ---- monitoring ----
 
     def train(self, faults: Sequence[Fault], limit_s: float) -> Outcome:
-        """Until every shard of the last step is done; each fault when its rank is there.
+        """Inject the faults and wait until every shard has finished the last step.
 
-        A system that goes on with fewer ranks may end with fewer shards. Raises JobFailed at the limit.
+        A system that continues with fewer ranks may finish with fewer shards. Raises JobFailed after
+        `limit_s`.
         """
         choice = random.Random(SEED)
         ahead, dead = list(faults), set[int]()
@@ -202,9 +203,9 @@ class Run:
             over = all(process.poll() is not None for process in self._processes)
             lines = self._poll()
             if now_s > deadline or (over and not lines and not last):
-                how = "ended by itself" if over else f"not done after {limit_s:.0f} s"
-                done = faults[: len(self.outcome.harmed_s)]
-                raise JobFailed(f"{how}: {standing(self.outcome, done, self.steps, now_s)}")
+                how = "exited early" if over else f"not done after {limit_s:.0f} s"
+                done = faults[: len(self.outcome.fault_times_s)]
+                raise JobFailed(f"{how}: {describe_progress(self.outcome, done, self.steps, now_s)}")
             for line in lines:
                 if line.step == self.steps - 1:
                     last.add(line.shard)
@@ -217,21 +218,21 @@ class Run:
                 ):
                     time.sleep(choice.random() * (line.ended_s - line.begun_s))
                     dead.add(line.pid)
-                    harmed_s = time.monotonic()
-                    if _harm(line.pid, ahead[0].signal):
-                        self.outcome.harmed_s.append(harmed_s)
+                    fault_times_s = time.monotonic()
+                    if _send_signal(line.pid, ahead[0].signal):
+                        self.outcome.fault_times_s.append(fault_times_s)
                         del ahead[0]
             self._replace_replicas()
             if now_s > memory_s:
                 memory_s = now_s + MEMORY_EVERY_S
-                self._look()
+                self._sample()
             time.sleep(POLL_S)
-        self._look()
+        self._sample()
         spent_s = busy_s() - before - sum(self._cpu_s.values()) + self._cpu_before_s
         self.outcome.others_share = max(0.0, spent_s) / (time.monotonic() - begun_s) / psutil.cpu_count()
         if ahead:
             raise JobFailed(
-                f"it ended before {len(ahead)} of the faults could be done: their ranks were not there"
+                f"finished before {len(ahead)} of the faults could be injected: their ranks were not running"
             )
         self.outcome.steps.sort(key=lambda line: line.ended_s)
         return self.outcome
@@ -241,7 +242,7 @@ class Run:
         return "\n".join(text[-lines:])
 
     def _replace_replicas(self) -> None:
-        """What torchft leaves to a supervisor: a replica that died is started again, at once."""
+        """Restart dead replicas immediately. torchft leaves this to an external supervisor."""
         for number, process in self._replicas.items():
             if process.poll() not in (None, 0):
                 self._replicas[number] = self._spawn([self._python, self._script])
@@ -257,52 +258,52 @@ class Run:
         self.outcome.steps += new
         return new
 
-    def _family(self) -> list[psutil.Process]:
-        """Whoever has this run's folder in its environment, orphans included."""
+    def _all_processes(self) -> list[psutil.Process]:
+        """Return the processes that have this run's directory in their environment, including orphans."""
         mark, found = str(self.folder), []
         for process in psutil.process_iter():
             try:
                 if process.pid != os.getpid() and process.environ().get("PEERS_FOLDER") == mark:
                     found.append(process)
-            except (psutil.Error, OSError):  # gone meanwhile, or somebody else's
+            except (psutil.Error, OSError):  # exited, or owned by another user
                 continue
         return found
 
-    def _look(self) -> None:
-        """Memory of all its processes, where what they share counts once (PSS), and the time that each had a core."""
+    def _sample(self) -> None:
+        """Sample the total memory (PSS, so shared pages count once) and each process's CPU time."""
         total = 0
-        for process in (*self._family(), psutil.Process()):
+        for process in (*self._all_processes(), psutil.Process()):
             try:
                 spent = process.cpu_times()
                 self._cpu_s[process.pid] = spent.user + spent.system
                 total += process.memory_full_info().pss if process.pid != os.getpid() else 0
-            except psutil.Error:  # gone meanwhile
+            except psutil.Error:  # exited
                 continue
         self.outcome.peak_bytes = max(self.outcome.peak_bytes, total)
 
 
 def busy_s() -> float:
-    """Seconds that the machine's cores have worked, all together, or were kept from it by the machine's host."""
+    """Return the busy seconds of all cores, including time stolen by the hypervisor."""
     times = psutil.cpu_times()
     return float(times.user + times.nice + times.system + times.irq + times.softirq + times.steal)
 
 
-def standing(outcome: Outcome, faults: Sequence[Fault], steps: int, now_s: float) -> str:
-    """How far a run came that did not get through, and what it last survived: `faults` are those that were done."""
+def describe_progress(outcome: Outcome, faults: Sequence[Fault], steps: int, now_s: float) -> str:
+    """Describe how far a failed run got. `faults` are those that were injected."""
     done, newest_s = 0, now_s
     for line in sorted(outcome.steps, key=lambda line: line.ended_s):
         if line.step >= done:
             done, newest_s = line.step + 1, line.ended_s
-    said = f"{done} of {steps} steps"
+    summary = f"{done} of {steps} steps"
     if done:
-        said += f", no new one for {now_s - newest_s:.0f} s"
+        summary += f", no progress for {now_s - newest_s:.0f} s"
     if faults:
-        said += f", {now_s - outcome.harmed_s[-1]:.0f} s since fault {len(faults)} ({faults[-1]})"
-    return said
+        summary += f", {now_s - outcome.fault_times_s[-1]:.0f} s since fault {len(faults)} ({faults[-1]})"
+    return summary
 
 
-def _harm(pid: int, number: signal.Signals) -> bool:
-    """False: it has just ended by itself."""
+def _send_signal(pid: int, number: signal.Signals) -> bool:
+    """Send the signal. Return False if the process has already exited."""
     try:
         os.kill(pid, number)
     except ProcessLookupError:

@@ -1,6 +1,7 @@
-"""What peers.py measures next, and for how long it may go on: one system that hangs costs the others nothing.
+"""Order and time limits of the comparison's runs, so that a hanging system cannot starve the others.
 
-Arithmetic alone: no clock and no processes. Time is allotted in multiples of the plain run's, since machines differ.
+This module uses no clock or processes. Limits scale with the duration of the plain run, since machines
+differ.
 """
 
 from __future__ import annotations
@@ -8,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-UNKNOWN_PLAIN_S = 60.0  # until the plain run was measured
+UNKNOWN_PLAIN_S = 60.0  # assumed until the plain run is measured
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """The `number`th run; `ahead` counts it and those that follow. `repeat`: it did not get through before."""
+    """One scheduled run. `ahead` counts it and all later runs. `repeat` marks a retry."""
 
     name: str
     limit_s: float
@@ -23,7 +24,7 @@ class Turn:
 
 
 class Schedule:
-    """All `names` in their order within `total_s`; then those that failed once more, while there is time."""
+    """Runs `names` in order within `total_s`, then retries failed ones once if time remains."""
 
     def __init__(self, names: Sequence[str], total_s: float) -> None:
         self._ahead = [(name, False) for name in names]
@@ -31,7 +32,10 @@ class Schedule:
         self._begun = 0
 
     def next(self, spent_s: float, plain_s: float = 0.0) -> Turn | None:
-        """None: all is done, or what is left would not do; see `left_out`. `plain_s`: the plain run's time to finish."""
+        """Return the next run, or None if all are done or time is too short (see `left_out`).
+
+        `plain_s` is the duration of the plain run.
+        """
         left_s = self._total_s - spent_s
         enough_s = usual_s(plain_s)
         if not self._ahead or left_s < enough_s:
@@ -47,15 +51,18 @@ class Schedule:
             self._ahead.append((turn.name, True))
 
     def left_out(self) -> list[str]:
-        """Systems that no time was left for; another try that falls away is none."""
+        """Return the systems that never ran for lack of time. Skipped retries are not included."""
         return [name for name, repeat in self._ahead if not repeat]
 
 
 def usual_s(plain_s: float) -> float:
-    """What a system needs on average, its start included."""
+    """Return the average duration of a run, including start-up."""
     return 1.7 * (plain_s or UNKNOWN_PLAIN_S) + 20
 
 
 def longest_s(plain_s: float) -> float:
-    """Checkpoint-restart does most steps twice and waits 30 s for a stopped process: who needs more than this hangs."""
+    """Return the limit after which a run counts as hung.
+
+    It allows for checkpoint-restart, which repeats most steps and waits 30 s for a stopped process.
+    """
     return 4 * (plain_s or UNKNOWN_PLAIN_S) + 60

@@ -1,6 +1,6 @@
-"""What every script that peers.py compares has in common: the model, the text, and the log that the clock reads.
+"""The model, data and step log shared by all training scripts of the comparison.
 
-Nothing here belongs to one of the compared systems. It is imported in the training processes.
+This module is imported by the training processes and is independent of the compared systems.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 SEED = 1
 CHARACTERS, CONTEXT, WIDTH, HEADS, LAYERS = 128, 32, 256, 4, 6
-BATCH = 1  # windows of CONTEXT characters, per rank and step: a recovery contains a step, and is not to be hidden by it
+BATCH = 1  # windows per rank and step; small, so that step time does not dominate recovery time
 TEXT_BYTES = 2_000_000
 
 STEPS = int(os.environ.get("PEERS_STEPS", "0"))
@@ -25,10 +25,10 @@ FOLDER = Path(os.environ.get("PEERS_FOLDER", "."))
 SAVE_EVERY = int(os.environ.get("PEERS_SAVE_EVERY", "0"))  # steps between checkpoints
 TIMEOUT_S = float(
     os.environ.get("PEERS_TIMEOUT_S", "1800")
-)  # of a collective; PyTorch's own default for gloo
+)  # collective timeout; the default is PyTorch's for gloo
 
-# A fault that aborts a rank would else write its memory to disk first, and the recovery would wait for that.
-# One byte: a core_pattern that is a pipe is held back by exactly this limit, and not by 0.
+# Disable core dumps, which would delay recovery from SIGABRT. A piped core_pattern is suppressed only by a
+# limit of exactly 1, not 0.
 if resource.getrlimit(resource.RLIMIT_CORE)[1]:
     resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
 
@@ -56,7 +56,7 @@ class GPT(nn.Module):
 
 
 class Text:
-    """Python's own standard library. A batch depends on its step and its shard alone, whoever asks for it."""
+    """The source of Python's standard library. A batch depends only on its step and shard."""
 
     def __init__(self) -> None:
         sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
@@ -64,7 +64,7 @@ class Text:
         self._text = torch.frombuffer(text, dtype=torch.uint8).clamp(max=CHARACTERS - 1).long()
 
     def batch(self, step: int, shard: int) -> tuple[Tensor, Tensor]:
-        """Characters and those that follow them, (BATCH, CONTEXT) each."""
+        """Return input and target characters, each of shape (BATCH, CONTEXT)."""
         choice = torch.Generator().manual_seed(SEED + 1000 * step + shard)
         at = torch.randint(len(self._text) - CONTEXT - 1, (BATCH, 1), generator=choice)
         windows = self._text[at + torch.arange(CONTEXT + 1)]
@@ -72,7 +72,7 @@ class Text:
 
 
 class StepLog:
-    """One line for every step whose update this process has applied. Times are of the machine's monotonic clock."""
+    """Logs one line per update that this process applied, with monotonic times."""
 
     def __init__(self) -> None:
         self._file = (FOLDER / f"steps-{os.getpid()}.jsonl").open("a", buffering=1)
@@ -82,7 +82,7 @@ class StepLog:
         self._begun_s = time.monotonic()
 
     def end(self, step: int, shard: int, loss: Tensor, counts: bool = True) -> None:
-        """`counts`: False for a rehearsal."""
+        """Log the step unless `counts` is False, as it is during warm-up."""
         if counts:
             line = [
                 os.getpid(),

@@ -1,4 +1,4 @@
-"""peers_plain.py with torchft: every rank is a replica group of its own, and a quorum is formed at each step."""
+"""The plain script with torchft. Each rank is its own replica group, and every step forms a quorum."""
 
 import os
 from datetime import timedelta

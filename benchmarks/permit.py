@@ -1,6 +1,6 @@
-"""A number in a file: so many steps may be done. Whoever conducts a job raises it, the job waits where it is reached.
+"""Pace a job through a file that holds the number of steps it may complete.
 
-What the job computes does not depend on the pauses.
+The job pauses at that step until the driver raises the number. Pauses do not affect its results.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ PAUSE_S = 0.005
 
 
 def permit_steps(permit: Path, steps: int) -> None:
-    """Replace the number at once, so that no reader sees half of it."""
+    """Replace the number atomically."""
     draft = permit.with_suffix(".draft")
     draft.write_text(str(steps))
     draft.rename(permit)
 
 
 def pause(permit: Path | None, steps_done: int, limit_s: float) -> None:
-    """Wait, between two steps, until more of them are permitted. Without a file nothing is waited for."""
+    """Wait until another step is permitted. Return immediately if `permit` is None."""
     deadline = time.monotonic() + limit_s
     while permit is not None and int(permit.read_text()) <= steps_done:
         if time.monotonic() > deadline:

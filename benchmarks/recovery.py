@@ -1,10 +1,11 @@
-"""How long a failure takes: from the signal that ends a worker to the next new step of its rank.
+"""Recovery time: from the signal that fails a worker to the next new step of its rank.
 
-Whole jobs under `keepstep run`, harmed from outside with real signals at random moments of a step, one worker
-at a time; and jobs over several nodes that lose whole ones, killed or cut off (node_loss.py). Each harm waits until the
-spare is ready and the machine quiet. Every job is compared, bit for bit, with an undisturbed run of the same script.
-What the clock measures: keepstep.client.step_reports, kill_to_next_new_step_s. Every job forks its workers from one process
-that has imported torch (`--preload`): a spare has imported it anyway when it is ready, so only the waits get shorter.
+Jobs run under `keepstep run` and receive real signals at random points in a step, one worker at a time.
+Multi-node jobs lose whole nodes, which are killed or partitioned (support/node_loss.py). Each fault waits
+until the spare is ready and the machine is quiet. Every job is compared bit for bit with a baseline run.
+
+The measurement is defined by `keepstep.client.step_reports.kill_to_next_new_step_s`. Jobs use `--preload`,
+which only shortens the waits between faults, since a ready spare has imported torch anyway.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from statistics import median
 from typing import Any
 
 import node_loss
-from common import Options, conclude, start, table
-from imported_once import imported_once
-from node_loss import CUTS, NODES, CutOff, Killed, lose_nodes, nodes_job
+from common import Options, start, table, write_results
+from imported_once import prefork_servers
+from node_loss import CUTS, NODES, NodeKill, NodePartition, lose_nodes, nodes_job
 from permit import permit_steps
 
 from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
@@ -36,14 +37,12 @@ from tests.support.network import Network, NoNetworksError, network
 JOB = Path(__file__).resolve().parent / "recovery_job.py"
 BURST_STEPS = {"ddp": 45, "hsdp": 21}
 QUICK_BURST_STEPS = {"ddp": 12, "hsdp": 12}
-BEFORE_HARM = (
-    2 / 3
-)  # of a burst; the rest is permitted when the harm is done, so that there is always a next step
-EARLIEST, LATEST, QUICK_LATEST = 3, 12, 6  # the step of a burst in which a worker is harmed
+BEFORE_FAULT = 2 / 3  # of a burst; the rest is permitted after the fault, so that there is always a next step
+EARLIEST, LATEST, QUICK_LATEST = 3, 12, 6  # range of steps in a burst at which the fault is injected
 START_LIMIT_S, RESUME_LIMIT_S, END_LIMIT_S = 120.0, 60.0, 120.0
 SEED = 1
-ALL = 1_000_000  # workers, whatever their number
-Ordered = tuple[str, signal.Signals]  # the name of a figure, and how to come to it
+ALL = 1_000_000  # a count that covers all workers
+FaultSpec = tuple[str, signal.Signals]  # figure key and signal
 ENVIRONMENT = {
     "KEEPSTEP_FINGERPRINT": "1",
     "KEEPSTEP_PRELOAD": "torch,torch.distributed.fsdp,torch.utils.data",
@@ -54,31 +53,31 @@ NODE_LOSS = "node_loss_s"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """One job and what is done to it, burst by burst.
+    """One job and its faults, one per burst.
 
-    `readiness`: of the spares that are started with it. With fewer spares than harms, a harm waits until a
-    new spare is as ready as the first one; else each takes the best that is left, hot before warm. On several
-    `nodes` a harm ends a whole one.
+    `readiness` describes the initial spares. With fewer spares than faults, each fault waits until a new
+    spare is as ready as the first. Otherwise each takes the best remaining spare, hot before warm. With
+    several `nodes`, a fault takes down a whole node.
     """
 
     name: str
     parallel: str
     ranks: int
     readiness: tuple[str, ...]
-    harms: tuple[Ordered, ...]
-    most_harms: int  # of all jobs of this kind, which take the same number of steps
+    faults: tuple[FaultSpec, ...]
+    max_faults: int  # over all jobs of this parallelism, which share a step count
     burst_steps: int
-    latest: int  # step of a burst, before which the harm is done
+    latest: int  # the fault is injected before this step of the burst
     nodes: int = 1
-    wires: Network | None = None  # of nodes that are cut off
+    net: Network | None = None  # set if nodes are partitioned
 
     @property
     def steps(self) -> int:
-        return self.burst_steps * (self.most_harms + 1)
+        return self.burst_steps * (self.max_faults + 1)
 
     def spares_before(self, burst: int) -> tuple[str, ...]:
-        """What must be ready when the harm of a burst is done."""
-        return self.readiness if len(self.readiness) < len(self.harms) else self.readiness[burst - 1 :]
+        """Return the spares that must be ready before the fault of `burst`."""
+        return self.readiness if len(self.readiness) < len(self.faults) else self.readiness[burst - 1 :]
 
     def permit(self, folder: Path) -> Path:
         return folder / f"{self.name}.permit"
@@ -90,7 +89,7 @@ class Series:
 
 @dataclass(slots=True)
 class Result:
-    """What one job came to: seconds by figure, one for each harm."""
+    """Results of one job. `times_s` has one recovery time per fault, by figure key."""
 
     series: Series
     times_s: dict[str, list[float]] = field(default_factory=dict)
@@ -100,11 +99,11 @@ class Result:
     recomputed_most: int = 0
 
 
-def launch(series: Series, folder: Path, *, harmed: bool = True) -> LaunchedJob:
-    """One job of a kind: to be harmed burst by burst, or left alone."""
-    name = series.name if harmed else f"undisturbed-{series.parallel}"
+def launch(series: Series, folder: Path, *, with_faults: bool = True) -> LaunchedJob:
+    """Start a job for fault injection, or its baseline run."""
+    name = series.name if with_faults else f"baseline-{series.parallel}"
     arguments = list(series.arguments)
-    if harmed:
+    if with_faults:
         permit_steps(series.permit(folder), series.burst_steps)
         arguments += ["--permit", str(series.permit(folder))]
         hot = series.readiness.count("hot")
@@ -113,38 +112,38 @@ def launch(series: Series, folder: Path, *, harmed: bool = True) -> LaunchedJob:
         JOB,
         arguments,
         ranks=series.ranks,
-        spares=len(series.readiness) if harmed else 0,
+        spares=len(series.readiness) if with_faults else 0,
         run_dir=folder / name,
         environment=ENVIRONMENT,
     )
 
 
 def measure(job: LaunchedJob, series: Series, folder: Path, choice: random.Random) -> Result:
-    """Harm a job once in every burst but the first, and let it end."""
+    """Inject one fault in every burst but the first, then let the job finish."""
     permit = series.permit(folder)
     result = Result(series)
-    for burst, (figure, number) in enumerate(series.harms, start=1):
+    for burst, (figure, number) in enumerate(series.faults, start=1):
         begin = burst * series.burst_steps
         await_quiet(job, series, begin, burst)
-        pids = job.workers()  # looking for them takes as long as some steps
-        permit_steps(permit, begin + int(BEFORE_HARM * series.burst_steps))
-        harm = strike_in_burst(job, series, begin, number, choice, pids)
+        pids = job.workers()  # look them up early: it takes several steps
+        permit_steps(permit, begin + int(BEFORE_FAULT * series.burst_steps))
+        fault = inject_in_burst(job, series, begin, number, choice, pids)
         permit_steps(permit, begin + series.burst_steps)
-        result.times_s.setdefault(figure, []).append(await_new_step(job, harm))
+        result.times_s.setdefault(figure, []).append(await_new_step(job, fault))
     permit_steps(permit, series.steps)
     code = job.wait_for_exit(timeout_s=END_LIMIT_S, each_poll=job.reader.poll)
     if code != 0:
-        raise JobFailed(f"{series.name}: the job ended with {code}:\n{job.last_output()}")
+        raise JobFailed(f"{series.name}: the job exited with code {code}:\n{job.last_output()}")
     incidents = job.incidents()
-    if len(incidents) != len(series.harms):
-        raise JobFailed(f"{series.name}: {len(series.harms)} signals, {len(incidents)} incidents")
-    note_loss(result, job.reader.reports, incidents)
+    if len(incidents) != len(series.faults):
+        raise JobFailed(f"{series.name}: {len(series.faults)} signals, {len(incidents)} incidents")
+    record_lost_steps(result, job.reader.reports, incidents)
     return result
 
 
 def launch_nodes(series: Series, folder: Path) -> contextlib.AbstractContextManager[Cluster]:
     script = (str(JOB), *series.arguments, "--hot", str(ALL))
-    return nodes_job(script, folder / series.name, ENVIRONMENT, series.burst_steps, series.wires)
+    return nodes_job(script, folder / series.name, ENVIRONMENT, series.burst_steps, series.net)
 
 
 def launch_any(series: Series, folder: Path) -> contextlib.AbstractContextManager[LaunchedJob | Cluster]:
@@ -152,25 +151,25 @@ def launch_any(series: Series, folder: Path) -> contextlib.AbstractContextManage
 
 
 def measure_nodes(job: Cluster, series: Series, choice: random.Random) -> Result:
-    """Take a node from a job in every burst but the first."""
-    figure, wires = series.harms[0][0], series.wires
+    """Fail one node in every burst but the first."""
+    figure, net = series.faults[0][0], series.net
     found = lose_nodes(
         job,
-        losses=len(series.harms),
+        losses=len(series.faults),
         steps=series.steps,
         burst_steps=series.burst_steps,
         earliest=EARLIEST,
         latest=series.latest,
         choice=choice,
-        harm=Killed if wires is None else lambda node: CutOff(node, wires, CUTS[figure]),
+        make_fault=NodeKill if net is None else lambda node: NodePartition(node, net, CUTS[figure]),
     )
     result = Result(series, times_s={figure: found.times_s})
-    note_loss(result, job.reports(), found.incidents)
+    record_lost_steps(result, job.reports(), found.incidents)
     return result
 
 
-def note_loss(result: Result, reports: Reports, incidents: Sequence[Mapping[str, Any]]) -> None:
-    """What was computed twice or lost, by the reports and by the ledger: the worse of the two counts."""
+def record_lost_steps(result: Result, reports: Reports, incidents: Sequence[Mapping[str, Any]]) -> None:
+    """Record lost and recomputed steps, taking the worse count of the step reports and the ledger."""
     twice = recomputation(line for lines in reports.lines.values() for line in lines)
     lost = sum(int(incident["steps_lost"]) for incident in incidents)
     result.committed_steps_lost = max(twice.committed_steps_lost, lost)
@@ -179,7 +178,7 @@ def note_loss(result: Result, reports: Reports, incidents: Sequence[Mapping[str,
 
 
 def await_quiet(job: LaunchedJob, series: Series, steps: int, burst: int) -> None:
-    """Until every rank pauses after `steps` steps and the spares for what is still to come are ready."""
+    """Wait until every rank has paused after `steps` steps and the required spares are ready."""
     asked_s = 0.0
     wanted = series.spares_before(burst)
 
@@ -199,7 +198,7 @@ def await_quiet(job: LaunchedJob, series: Series, steps: int, burst: int) -> Non
     )
 
 
-def strike_in_burst(
+def inject_in_burst(
     job: LaunchedJob,
     series: Series,
     first_step: int,
@@ -207,7 +206,7 @@ def strike_in_burst(
     choice: random.Random,
     pids: Mapping[int, int],
 ) -> Harm:
-    """Send the signal to a random rank, some way into a random step of the burst."""
+    """Send the signal to a random rank, at a random point in a random step of the burst."""
     rank = choice.randrange(series.ranks)
     step = first_step + choice.randrange(EARLIEST, series.latest)
 
@@ -218,77 +217,79 @@ def strike_in_burst(
 
     job.wait_until(reached, timeout_s=RESUME_LIMIT_S, what=f"step {step}", poll_s=0.001)
     moment_s = time.monotonic() + choice.random() * job.reader.reports.step_time_s(rank)
-    job.wait_until(lambda: time.monotonic() >= moment_s, timeout_s=10, what="the moment", poll_s=0.0005)
+    job.wait_until(
+        lambda: time.monotonic() >= moment_s, timeout_s=10, what="the injection time", poll_s=0.0005
+    )
     return job.strike(rank, number, pids)
 
 
-def await_new_step(job: LaunchedJob, harm: Harm) -> float:
+def await_new_step(job: LaunchedJob, fault: Harm) -> float:
     took_s: float | None = None
 
     def resumed() -> bool:
         nonlocal took_s
         job.reader.poll()
-        took_s = kill_to_next_new_step_s(job.reader.reports, harm.rank, harm.at_s)
+        took_s = kill_to_next_new_step_s(job.reader.reports, fault.rank, fault.at_s)
         return took_s is not None
 
-    job.wait_until(resumed, timeout_s=RESUME_LIMIT_S, what=f"rank {harm.rank} to go on")
+    job.wait_until(resumed, timeout_s=RESUME_LIMIT_S, what=f"rank {fault.rank} to resume")
     assert took_s is not None
     return took_s
 
 
-def plan(quick: bool, wires: Mapping[str, Network]) -> list[Series]:
-    """The jobs. Those of one kind of parallelism take the same number of steps, hence one undisturbed run.
+def plan(quick: bool, net: Mapping[str, Network]) -> list[Series]:
+    """Return the jobs to run. Jobs of one parallelism have the same step count and share a baseline run.
 
-    `wires`: by figure, the network of a job that loses nodes because that is cut.
+    `net` maps each partition figure to the network of its job.
     """
     kill, stop = signal.SIGKILL, signal.SIGSTOP
     hot_ddp, stopped_ddp = ("ddp3_hot_kill_s", kill), ("ddp3_stop_s", stop)
     warm_ddp, hot_hsdp = ("ddp3_warm_kill_s", kill), ("hsdp4_hot_kill_s", kill)
     lost_node = (NODE_LOSS, kill)
     ddp, hsdp = ("ddp", 3), ("hsdp", 4)
-    kinds: list[tuple[int, str, str, int, tuple[str, ...], tuple[Ordered, ...]]] = [
+    kinds: list[tuple[int, str, str, int, tuple[str, ...], tuple[FaultSpec, ...]]] = [
         (4, "hsdp4-hot", *hsdp, ("hot",), (hot_hsdp,) * 5),
         (4, "ddp3-hot", *ddp, ("hot",), (*(hot_ddp,) * 5, stopped_ddp)),
         (2, "ddp3-warm", *ddp, ("warm",), (warm_ddp,) * 3),
         (1, "node-loss", *hsdp, ("hot", "hot"), (lost_node,) * 5),
     ]
-    kinds += [(1, cut, *hsdp, ("hot", "hot"), ((cut, kill),) * 5) for cut in wires]
-    if quick:  # all harms are over before the first new spare is started
+    kinds += [(1, cut, *hsdp, ("hot", "hot"), ((cut, kill),) * 5) for cut in net]
+    if quick:  # all faults are done before the first new spare starts
         kinds = [
             (1, "hsdp4", *hsdp, ("hot",), (hot_hsdp,)),
             (1, "ddp3", *ddp, ("hot", "hot", "warm"), (stopped_ddp, hot_ddp, warm_ddp)),
             (1, "node-loss", *hsdp, ("hot", "hot"), (lost_node,)),
         ]
     most: dict[str, int] = {}
-    for _, _, parallel, _, _, harms in kinds:
-        most[parallel] = max(most.get(parallel, 0), len(harms))
+    for _, _, parallel, _, _, faults in kinds:
+        most[parallel] = max(most.get(parallel, 0), len(faults))
     return [
         Series(
             name=f"{name}-{number}",
             parallel=parallel,
             ranks=ranks,
             readiness=readiness,
-            harms=harms,
-            most_harms=most[parallel],
+            faults=faults,
+            max_faults=most[parallel],
             burst_steps=(QUICK_BURST_STEPS if quick else BURST_STEPS)[parallel],
             latest=QUICK_LATEST if quick else LATEST,
-            nodes=NODES if harms[0][0] in (NODE_LOSS, *wires) else 1,
-            wires=wires.get(harms[0][0]),
+            nodes=NODES if faults[0][0] in (NODE_LOSS, *net) else 1,
+            net=net.get(faults[0][0]),
         )
-        for count, name, parallel, ranks, readiness, harms in kinds
+        for count, name, parallel, ranks, readiness, faults in kinds
         for number in range(count)
     ]
 
 
 def run_all(series: list[Series], at_once: int) -> list[Result]:
-    """Every job, started `at_once` at a time and harmed one after the other while the others pause."""
+    """Start the jobs `at_once` at a time, and inject faults into one while the others pause."""
     choice = random.Random(SEED)
     results = []
     with tempfile.TemporaryDirectory(prefix="keepstep-recovery-") as name, contextlib.ExitStack() as running:
         folder = Path(name)
-        # Nothing is timed in these, and they are over before the first harm.
-        calm = {
-            one.parallel: running.enter_context(launch(one, folder, harmed=False))
+        # The baseline runs are not timed, and finish before the first fault.
+        baselines = {
+            one.parallel: running.enter_context(launch(one, folder, with_faults=False))
             for one in {one.parallel: one for one in series}.values()
         }
         for begin in range(0, len(series), at_once):
@@ -296,8 +297,8 @@ def run_all(series: list[Series], at_once: int) -> list[Result]:
             with contextlib.ExitStack() as started:
                 jobs = [started.enter_context(launch_any(one, folder)) for one in batch]
                 if not begin:
-                    finish_undisturbed(calm)
-                for one, job in zip(batch, jobs, strict=True):  # the machine is quiet when all of them are
+                    finish_baselines(baselines)
+                for one, job in zip(batch, jobs, strict=True):  # wait until all jobs are quiet
                     await_first_pause(job, one)
                 for one, job in zip(batch, jobs, strict=True):
                     result = (
@@ -305,7 +306,7 @@ def run_all(series: list[Series], at_once: int) -> list[Result]:
                         if isinstance(job, LaunchedJob)
                         else measure_nodes(job, one, choice)
                     )
-                    compared = compare(calm[one.parallel].reader.reports, reports_of(job))
+                    compared = compare(baselines[one.parallel].reader.reports, reports_of(job))
                     result.identical, result.difference = compared.identical, compared.difference
                     results.append(result)
                     print(progress(result, len(results), len(series)), flush=True)
@@ -313,10 +314,10 @@ def run_all(series: list[Series], at_once: int) -> list[Result]:
 
 
 def progress(result: Result, done: int, total: int) -> str:
-    """One line for a job that is over: a whole run has a dozen of them, of half a minute each."""
+    """Return the progress line of a finished job. A full run has about a dozen jobs of 30 s each."""
     times = (f"{time_s:.2f}" for times_s in result.times_s.values() for time_s in times_s)
-    said = "identical" if result.identical else f"NOT identical: {result.difference}"
-    return f"[{done}/{total}] {result.series.name}: {' '.join(times)} s, {said}"
+    outcome = "identical" if result.identical else f"NOT identical: {result.difference}"
+    return f"[{done}/{total}] {result.series.name}: {' '.join(times)} s, {outcome}"
 
 
 def await_first_pause(job: LaunchedJob | Cluster, series: Series) -> None:
@@ -330,10 +331,10 @@ def reports_of(job: LaunchedJob | Cluster) -> Reports:
     return job.reader.reports if isinstance(job, LaunchedJob) else job.reports()
 
 
-def finish_undisturbed(calm: Mapping[str, LaunchedJob]) -> None:
-    for parallel, job in calm.items():
+def finish_baselines(baselines: Mapping[str, LaunchedJob]) -> None:
+    for parallel, job in baselines.items():
         if job.wait_for_exit(timeout_s=END_LIMIT_S) != 0:
-            raise JobFailed(f"the undisturbed {parallel} run failed:\n{job.last_output()}")
+            raise JobFailed(f"the {parallel} baseline run failed:\n{job.last_output()}")
         job.reader.poll()
 
 
@@ -346,7 +347,7 @@ def times_by_figure(results: list[Result]) -> dict[str, list[float]]:
 
 
 def figures(results: list[Result]) -> dict[str, float]:
-    """The names are those that the README and the JSON use."""
+    """Return the figures, under the keys that the README and the JSON file use."""
     times = times_by_figure(results)
     found: dict[str, float] = {figure: median(times_s) for figure, times_s in times.items()}
     lost = {figure: times_s for figure, times_s in times.items() if figure in (NODE_LOSS, *CUTS)}
@@ -360,33 +361,33 @@ def figures(results: list[Result]) -> dict[str, float]:
     return found
 
 
-def main(chosen: Options) -> None:
+def main(options: Options) -> None:
     with contextlib.ExitStack() as machines:
-        wires = {}
-        if chosen.quick:
-            machines.enter_context(imported_once())
+        net = {}
+        if options.quick:
+            machines.enter_context(prefork_servers())
         else:
             try:
-                wires = {figure: machines.enter_context(network()) for figure in CUTS}
+                net = {figure: machines.enter_context(network()) for figure in CUTS}
             except NoNetworksError as error:
-                print(f"no node is cut off: {error}", file=sys.stderr)
-        series = plan(chosen.quick, wires)
-        results = run_all(series, at_once=len(series) if chosen.quick else 1)
+                print(f"skipping network partitions: {error}", file=sys.stderr)
+        series = plan(options.quick, net)
+        results = run_all(series, at_once=len(series) if options.quick else 1)
     rows = [
         (figure, len(times_s), median(times_s), min(times_s), max(times_s))
         for figure, times_s in times_by_figure(results).items()
     ]
-    print(table(("signal to the next new step", "harms", "median s", "min s", "max s"), rows))
+    print(table(("signal to the next new step", "faults", "median s", "min s", "max s"), rows))
     found = figures(results)
     print(
-        f"\n{found['identical_runs']:.0f} of {found['runs']:.0f} harmed jobs equal the undisturbed one bit for bit; "
+        f"\n{found['identical_runs']:.0f} of {found['runs']:.0f} fault-injected jobs match the baseline bit for bit; "
         f"committed steps lost {found['committed_steps_lost']:.0f}; "
-        f"steps computed again by one harm, at most {found['recomputed_max']:.0f}"
+        f"most steps recomputed per fault {found['recomputed_max']:.0f}"
     )
     for one in results:
         if not one.identical:
             print(f"{one.series.name}: {one.difference}")
-    conclude(chosen, found, {"choice": SEED}, ("psutil",))
+    write_results(options, found, {"choice": SEED}, ("psutil",))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""The job that recovery.py harms: a small network under DDP or HSDP that trains in bursts.
+"""Workload of recovery.py: a small DDP or HSDP model that trains in bursts.
 
-With `--permit FILE` it pauses between steps wherever the number in the file is reached, so that a burst (and
-a kill in it) begins only when the spare is ready. What is computed does not depend on the pauses.
+With `--permit FILE` it pauses at the step number in that file, so that the driver can wait for the spare
+before each burst. Pauses do not affect the results.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import torch
-from network import block, spread
+from network import block, parallelize
 from permit import pause
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -25,9 +25,9 @@ PAUSE_LIMIT_S = 120.0
 
 
 def build(parallel: str, world_size: int, device: torch.device) -> nn.Module:
-    """0.8 million parameters."""
+    """Build a model of 0.8 million parameters."""
     sizes = [INPUTS] + [WIDTH] * LAYERS
-    return spread(
+    return parallelize(
         [block(inputs, outputs) for inputs, outputs in pairwise(sizes)],
         nn.Linear(WIDTH, OUTPUTS),
         parallel,
@@ -40,7 +40,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--parallel", choices=("ddp", "hsdp"), required=True)
     parser.add_argument("--steps", type=int, required=True)
-    parser.add_argument("--hot", type=int, default=0, help="so many spares build the model ahead")
+    parser.add_argument("--hot", type=int, default=0, help="number of hot spares")
     parser.add_argument("--permit", type=Path)
     args = parser.parse_args()
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 from overhead import RANKS, SETTINGS, SIZES
 
 WARM_UP_STEPS = 30
@@ -22,7 +22,7 @@ PERIOD_STEPS = 100
 
 
 def train(width: int, layers: int, steps: int, result: Path) -> None:
-    """The worker's side."""
+    """Run in each worker. Rank 0 writes the mean step time and check time to `result`."""
     import gc
 
     import torch
@@ -62,15 +62,15 @@ def train(width: int, layers: int, steps: int, result: Path) -> None:
         result.write_text(f"{(time.perf_counter() - began_s) / steps} {sum(spent_s) / steps}")
 
 
-def main(chosen: Options) -> None:
+def main(options: Options) -> None:
     rows, figures = [], {}
-    steps = PERIOD_STEPS * (1 if chosen.quick else 4)
+    steps = PERIOD_STEPS * (1 if options.quick else 4)
     for size in SIZES:
         print(f"training {size.parameters} parameters for {steps} steps", flush=True)
         with tempfile.TemporaryDirectory() as folder:
             result = Path(folder, "result")
             launch = ["run", "--nproc-per-node", RANKS, "--spares", 0, "--log-dir", Path(folder, "run")]
-            words = [
+            command = [
                 sys.executable,
                 "-m",
                 "keepstep",
@@ -81,12 +81,12 @@ def main(chosen: Options) -> None:
                 steps,
                 result,
             ]
-            subprocess.run(list(map(str, words)), env=os.environ | SETTINGS, check=True, timeout=900)
+            subprocess.run(list(map(str, command)), env=os.environ | SETTINGS, check=True, timeout=900)
             step_s, check_s = map(float, result.read_text().split())
         figures[f"check_share_{size.figure}"] = check_s / step_s
         rows.append((size.parameters, 1000 * step_s, 1000 * check_s, 100 * check_s / step_s))
     print(table(("parameters", "step ms", "check ms", "percent"), rows))
-    conclude(chosen, figures)
+    write_results(options, figures)
 
 
 if __name__ == "__main__":

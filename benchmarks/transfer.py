@@ -1,8 +1,8 @@
-"""How fast a replacement gets its state: Keepstep's transfer beside a bare TCP stream of the same bytes.
+"""State transfer throughput, compared with a bare TCP stream of the same bytes.
 
-Two real processes on loopback, the same memory at both ends. The bare stream is a plain sender process and a
-receiver that reads into place, without checksum, token or manifest. Repeats alternate, medians are compared.
-Extra memory: growth of the process's peak resident size during a copy, over the state's size.
+Two processes copy between the same buffers over loopback. The bare stream reads directly into place, without
+checksum, token or manifest. The two methods alternate, and their medians are compared. Extra memory is the
+growth in peak RSS during a copy, divided by the state size.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 import torch
-from common import Options, conclude, start, table
+from common import Options, start, table, write_results
 
 from keepstep.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
 from keepstep.transfer.buffers import view
@@ -33,7 +33,7 @@ CHUNK = 1 << 20
 
 
 def make_state(total_bytes: int, fill: bool) -> list[torch.Tensor]:
-    """Tensors like those of a transformer: mostly large, some tiny; together `total_bytes`."""
+    """Return transformer-like tensors, mostly large and a few tiny, of `total_bytes` in total."""
     tensors: list[torch.Tensor] = []
     left = total_bytes // 4
     for size in (4096, 16 << 20, 1, 4 << 20, 4 << 20, 1024, 1 << 20):
@@ -48,7 +48,7 @@ def make_state(total_bytes: int, fill: bool) -> list[torch.Tensor]:
                 index, index + tensor.numel(), out=tensor
             )  # random numbers would take longer than the copies
         else:
-            tensor.zero_()  # its pages are there before the clock starts, in both ways of copying
+            tensor.zero_()  # fault the pages in before either method is timed
     return tensors
 
 
@@ -61,7 +61,7 @@ def manifest_of(tensors: list[torch.Tensor]) -> Manifest:
 
 
 def source(total_bytes: int) -> None:
-    """The process that holds the state: serves both ways until its standard input ends."""
+    """Serve the state by both methods until stdin closes."""
     tensors = make_state(total_bytes, fill=True)
     views = [view(tensor) for tensor in tensors]
     server = StateServer("127.0.0.1", TOKEN)
@@ -107,15 +107,15 @@ def copy_keepstep(address: str, views: list[memoryview]) -> float:
 
 
 def peak_bytes() -> int:
-    """The largest resident size of this process so far."""
+    """Return the peak RSS of this process."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) << 10
-    raise OSError("this kernel tells no peak memory")
+    raise OSError("/proc/self/status has no VmHWM line")
 
 
 def measure(total_bytes: int, repeats: int, within_s: float) -> tuple[list[float], list[float], int]:
-    """Seconds of each bare copy, of each of ours, and the larger end's extra memory in bytes."""
+    """Return the bare and Keepstep copy times in seconds, and the larger side's extra memory in bytes."""
     command = [sys.executable, __file__, "--source", str(total_bytes)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -124,7 +124,9 @@ def measure(total_bytes: int, repeats: int, within_s: float) -> tuple[list[float
             tensors = make_state(total_bytes, fill=False)
             views = [view(tensor) for tensor in tensors]
             here = peak_bytes()
-            copy_keepstep(address, views)  # a warm-up, and alone: the memory is ours
+            copy_keepstep(
+                address, views
+            )  # warm-up; runs first, so that memory growth is due to Keepstep alone
             process.stdin.write("memory\n")
             process.stdin.flush()
             extra = max(peak_bytes() - here, int(process.stdout.readline()) - int(there))
@@ -142,7 +144,7 @@ def measure(total_bytes: int, repeats: int, within_s: float) -> tuple[list[float
 
 
 def checksum_speeds() -> dict[str, float]:
-    """GB/s of each candidate for the chunks' checksum, one core, data in the cache as after a copy."""
+    """Return the GB/s of each candidate checksum on one core, with the data cached as after a copy."""
     data = memoryview(bytearray(torch.randint(0, 256, (CHUNK_BYTES,), dtype=torch.uint8).tolist()))
     candidates: dict[str, Callable[[memoryview], object]] = {
         "ours": checksum,
@@ -162,8 +164,8 @@ def checksum_speeds() -> dict[str, float]:
     return speeds
 
 
-def main(chosen: Options) -> None:
-    total_bytes, repeats, within_s = (1 << 30, 7, 20.0) if chosen.quick else (1 << 30, 21, 300.0)
+def main(options: Options) -> None:
+    total_bytes, repeats, within_s = (1 << 30, 7, 20.0) if options.quick else (1 << 30, 21, 300.0)
     speeds = checksum_speeds()
     bare, ours, extra = measure(total_bytes, repeats, within_s)
     figures = {
@@ -180,13 +182,13 @@ def main(chosen: Options) -> None:
         (name, median(times), min(times), max(times), total_bytes / median(times) / 1e9)
         for name, times in (("bare TCP", bare), ("Keepstep", ours))
     ]
-    print(table(("way", "median s", "min s", "max s", "GB/s"), rows))
+    print(table(("method", "median s", "min s", "max s", "GB/s"), rows))
     print(f"\n{total_bytes / 1e9:.2f} GB, one source, {len(ours)} repeats, verified by checksums")
     print("checksum GB/s: " + ", ".join(f"{name} {speed:.1f}" for name, speed in speeds.items()))
     print(
         f"fraction of bare TCP {figures['fraction_of_tcp']:.2f}; extra memory {figures['extra_memory_fraction']:.2%}"
     )
-    conclude(chosen, figures)
+    write_results(options, figures)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ TIMEOUT_S = 180.0
 
 
 def measure(state_mb: int = 2048, env: Mapping[str, str] | None = None) -> dict[str, dict[str, float]]:
-    """Megabytes by transport and role. `env` is added to the environment of the two processes."""
+    """Return megabytes by transport and role. `env` is added to the environment of both processes."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", **(env or {})}
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         command = [sys.executable, __file__, "--state-mb", str(state_mb), "--folder", folder, "--role"]
@@ -40,7 +40,7 @@ def measure(state_mb: int = 2048, env: Mapping[str, str] | None = None) -> dict[
 
 
 def transfer_host_mb(state_mb: int = 2048, env: Mapping[str, str] | None = None) -> float:
-    """The largest figure of `measure`."""
+    """Return the largest figure of `measure`."""
     return max(size for roles in measure(state_mb, env).values() for size in roles.values())
 
 

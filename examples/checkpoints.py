@@ -1,8 +1,8 @@
-"""A job that goes on from its own newest checkpoint, for the day on which every machine is lost at once.
+"""Save checkpoints and resume from the newest one, in case every machine fails at once.
 
 keepstep run --nproc-per-node 2 --spares 1 examples/checkpoints.py
 
-Run it again with more --steps, or after all of it was killed: it goes on where the last checkpoint was written.
+Run it again with more --steps, or after killing the whole job, and it resumes from the last checkpoint.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ import keepstep
 
 
 def newest(folder: Path) -> int:
-    """After how many steps the newest checkpoint was written; 0: there is none."""
+    """Return the step count of the newest checkpoint, or 0 if there is none."""
     return max((int(path.stem) for path in folder.glob("*.pt")), default=0)
 
 
 def batch_of(step: int, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Data by the number of the step: the same after any start."""
+    """Return a batch that depends only on the step and rank, so that it is the same after a restart."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     x = torch.randn(64, 32, generator=generator)
     return x, x.sin().sum(1, keepdim=True)
@@ -38,7 +38,8 @@ def main() -> None:
     args = parser.parse_args()
     run = keepstep.init(backend="auto")
 
-    # A replacement starts later and may find a newer file. Keepstep tells it the result that the first workers had.
+    # A replacement worker starts later and may find a newer file. Keepstep replays this all-reduce, so it
+    # gets the same result as the original workers.
     agreed = torch.tensor(newest(args.folder), device=run.device)
     dist.all_reduce(agreed, dist.ReduceOp.MIN)
     begun = int(agreed)
@@ -59,7 +60,7 @@ def main() -> None:
         args.folder.mkdir(parents=True, exist_ok=True)
         draft = args.folder / f"{done}.draft"
         torch.save({"model": net.state_dict(), "optimizer": optimizer.state_dict()}, draft)
-        draft.rename(args.folder / f"{done}.pt")  # whole, or not there
+        draft.rename(args.folder / f"{done}.pt")  # atomic, so a crash leaves no partial checkpoint
 
     for step in run.steps(until=args.steps - begun):
         done = begun + step.number

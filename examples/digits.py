@@ -1,4 +1,4 @@
-"""The quick start: a small network learns to tell ten noisy patterns apart.
+"""Quick start: train a small network to classify ten noisy patterns.
 
 keepstep run --nproc-per-node 2 --spares 1 examples/digits.py
 """
@@ -11,7 +11,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 import keepstep
 
-run = keepstep.init(backend="auto")  # in place of dist.init_process_group; spares wait here
+run = keepstep.init(backend="auto")  # replaces dist.init_process_group; spares wait here
 
 torch.manual_seed(0)
 labels = torch.arange(6400) % 10
@@ -22,10 +22,10 @@ loader = DataLoader(data, batch_size=32, sampler=DistributedSampler(data))
 layers = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 model = DDP(layers.to(run.device))
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-run.protect(model=model, optimizer=optimizer)  # what a replacement receives
+run.protect(model=model, optimizer=optimizer)  # state to restore on a replacement worker
 
 for step in run.steps(loader, epochs=3):
-    with step as (x, y):  # interrupted? the same batch is served again
+    with step as (x, y):  # an interrupted step is retried with the same batch
         loss = F.cross_entropy(model(x.to(run.device)), y.to(run.device))
         loss.backward()
         run.report(loss=loss.item())

@@ -1,10 +1,10 @@
-"""A small GPT on the Python standard library's own source text: the script of `keepstep demo`.
+"""Train a small GPT on the source of Python's standard library. `keepstep demo` runs this script.
 
     keepstep run --nproc-per-node 4 --spares 1 examples/gpt.py --parallel hsdp --symmetric
-    torchrun --nproc-per-node 4 examples/gpt.py --parallel hsdp        # unprotected, unchanged
+    torchrun --nproc-per-node 4 examples/gpt.py --parallel hsdp        # same script, unprotected
     python examples/gpt.py                                             # one process
 
-Everything is plain PyTorch; what Keepstep adds are the lines with `run` and `step`.
+Only the lines that use `run` and `step` are specific to Keepstep.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class SourceText(Dataset[tuple[Tensor, Tensor]]):
 
 
 def standard_library_text(limit_bytes: int) -> Tensor:
-    """The first `limit_bytes` characters of the standard library's top-level sources, as uint8."""
+    """Return the first `limit_bytes` characters of the standard library's top-level sources, as uint8."""
     text = bytearray()
     for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
         text += path.read_bytes()
@@ -59,7 +59,7 @@ def standard_library_text(limit_bytes: int) -> Tensor:
 
 
 class Block(nn.Module):
-    """Attention and a small MLP, each behind a norm and with a residual."""
+    """A pre-norm transformer block."""
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
         super().__init__()
@@ -99,7 +99,7 @@ class GPT(nn.Module):
 
 
 def parallelize(model: GPT, how: str, world_size: int, device: torch.device) -> nn.Module:
-    """DDP, or HSDP: sharded over pairs of ranks, replicated over the pairs."""
+    """Wrap the model in DDP, or in HSDP, which shards within pairs of ranks and replicates across them."""
     if how == "ddp":
         return DistributedDataParallel(model)
     shard = 2 if world_size >= 4 and world_size % 2 == 0 else 1
@@ -111,7 +111,7 @@ def parallelize(model: GPT, how: str, world_size: int, device: torch.device) -> 
 
 
 def warmup_then_cosine(steps: int, warmup: int) -> Callable[[int], float]:
-    """Factor of the learning rate by step."""
+    """Return the learning-rate factor as a function of the step."""
 
     def factor(step: int) -> float:
         if step < warmup:
@@ -127,7 +127,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=80, help="optimizer updates, over two epochs")
     parser.add_argument("--batch", type=int, default=4, help="windows per rank and step")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--symmetric", action="store_true", help="spares build the model ahead (hot)")
+    parser.add_argument(
+        "--symmetric", action="store_true", help="use hot spares, which build the model in advance"
+    )
     return parser.parse_args()
 
 
@@ -137,7 +139,7 @@ def main() -> None:
 
     torch.manual_seed(args.seed)  # the same weights on every rank ...
     model = parallelize(GPT().to(run.device), args.parallel, run.world_size, run.device)
-    torch.manual_seed(args.seed + 1000 * (run.rank + 1))  # ... and other dropout on each
+    torch.manual_seed(args.seed + 1000 * (run.rank + 1))  # ... but different dropout masks
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.1, fused=True)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, warmup_then_cosine(args.steps, 10))
 
@@ -145,7 +147,7 @@ def main() -> None:
     data = SourceText(windows=args.batch * run.world_size * args.steps // epochs)
     loader = DataLoader(data, args.batch, sampler=DistributedSampler(data, seed=args.seed), drop_last=True)
 
-    counters = {"characters": 0}  # plain locals stay behind with a dead worker; protected ones do not
+    counters = {"characters": 0}  # local variables survive a failure only if they are protected
     run.protect(model=model, optimizer=optimizer, scheduler=scheduler, counters=counters)
 
     for step in run.steps(loader, epochs=epochs):

@@ -1,4 +1,4 @@
-"""One TensorBoard run through the death of rank 0: no step logged twice, none missing.
+"""Log every step to TensorBoard exactly once, even if rank 0 fails.
 
 pip install tensorboard
 keepstep run --nproc-per-node 2 --spares 1 examples/tensorboard_logging.py --logdir build/tensorboard
@@ -23,7 +23,7 @@ import keepstep
 
 
 class Board:
-    """The writer of whoever plays rank 0; everybody else's stays closed."""
+    """A TensorBoard writer that only rank 0 opens. On other ranks, writes do nothing."""
 
     def __init__(self, logdir: str) -> None:
         self._logdir = logdir
@@ -31,19 +31,20 @@ class Board:
         self._next = 0
 
     def open(self, first: int) -> None:
-        """Begin with step `first`: readers forget what an earlier writer said of it and later ones."""
-        # They take the files by name, which tells no more than the second: two heirs within one could be swapped.
+        """Start logging at step `first`. TensorBoard discards earlier writers' events from that step on."""
+        # TensorBoard orders event files by name, which has one-second resolution. Avoid two files in one
+        # second.
         while any(Path(self._logdir).glob(f"events.out.tfevents.{int(time.time())}.*")):
             time.sleep(0.02)
         self._writer = SummaryWriter(self._logdir, purge_step=first)
         self._next = first
 
     def write(self, last: dict[str, Any]) -> None:
-        """The last committed step, unless it was written already."""
+        """Log the last committed step, unless it is already logged."""
         if self._writer is None or last["step"] < self._next:
             return
         self._writer.add_scalar("loss", last["loss"], last["step"])
-        self._writer.flush()  # in the file, hence safe from the death of this process
+        self._writer.flush()  # so that the event survives a crash of this process
         self._next = last["step"] + 1
 
     def close(self) -> None:
@@ -55,7 +56,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--logdir", default="build/tensorboard")
     parser.add_argument("--steps", type=int, default=100)
-    parser.add_argument("--symmetric", action="store_true", help="spares build the model ahead (hot)")
+    parser.add_argument(
+        "--symmetric", action="store_true", help="use hot spares, which build the model in advance"
+    )
     args = parser.parse_args()
 
     run = keepstep.init(backend="auto", symmetric=args.symmetric)
@@ -68,7 +71,7 @@ def main() -> None:
     model = DistributedDataParallel(layers.to(run.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-    # What was committed last. It is protected, so a replacement of rank 0 knows it too.
+    # The last committed step. It is protected, so a replacement for rank 0 receives it.
     last: dict[str, Any] = {"step": -1, "loss": 0.0}
     run.protect(model=model, optimizer=optimizer, last=last)
 
@@ -77,14 +80,14 @@ def main() -> None:
         board.open(0)
 
     @run.on_promote
-    def continue_the_board(rank: int) -> None:
-        # Whoever played it may or may not have written its last step: it is written (again), the older one forgotten.
+    def resume_logging(rank: int) -> None:
+        # The failed worker may or may not have logged its last step. Log it again and purge any older event.
         if rank == 0:
             board.open(max(0, last["step"]))
 
     for step in run.steps(loader, until=args.steps):
         with step.aside():
-            board.write(last)  # committed by now: a step that is served again is not in `last`
+            board.write(last)  # `last` holds only committed steps, never one that will be retried
         with step as (x, y):
             loss = F.cross_entropy(model(x.to(run.device)), y.to(run.device))
             loss.backward()

@@ -1,4 +1,4 @@
-"""What every test shares: hypothesis' profile, no variable of an outer job, and the thrift that many processes need."""
+"""Shared test setup: the Hypothesis profile, a clean environment, prefork servers and test ordering."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.prefork.commands import Handed
-from tests.prefork.importing import shared
+from tests.prefork.commands import PreforkPopen
+from tests.prefork.servers import shared_servers
 from tests.prefork.workers import SCRIPTS
-from tests.support.distribution import by_length, scheduler
+from tests.support.distribution import scheduler, sort_longest_first
 
 settings.register_profile(
     "keepstep", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("keepstep")
 
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell starts what runs in its background so
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # shells ignore SIGINT in background jobs
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# What torchrun and Keepstep's agent set for a worker, and what changes how the trainer behaves.
+# Variables that torchrun or the agent set for a worker, and those that change the trainer's behaviour.
 JOB_VARIABLES = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *(f"KEEPSTEP_{name}" for name in ("SOCKET", "TOKEN", "JOB", "WORKER", "NODE", "SLOT", "PAGE", "RUN_DIR")),
     *("KEEPSTEP_FAULTS", "KEEPSTEP_FINGERPRINT", "KEEPSTEP_DISABLE", "KEEPSTEP_CONFIG"),
 )
-THRIFT = str(Path(__file__).parent / "prefork")
+SITECUSTOMIZE_DIR = str(Path(__file__).parent / "prefork")
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -42,25 +42,26 @@ def _no_outer_job() -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _thrift() -> None:
-    """The processes that tests start load tests/prefork/sitecustomize.py."""
+def _sitecustomize() -> None:
+    """Make subprocesses load tests/prefork/sitecustomize.py."""
     paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    os.environ["PYTHONPATH"] = os.pathsep.join([path for path in paths if path and path != THRIFT] + [THRIFT])
+    os.environ["PYTHONPATH"] = os.pathsep.join(
+        [path for path in paths if path and path != SITECUSTOMIZE_DIR] + [SITECUSTOMIZE_DIR]
+    )
 
 
 @pytest.fixture(scope="session")
 def of_session(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """One folder for every test process of this session (pytest-xdist runs several)."""
+    """Return a directory shared by all pytest-xdist processes of this session."""
     base = tmp_path_factory.getbasetemp()
     return base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
 
 
 @pytest.fixture(scope="session")
 def nursery(of_session: Path) -> Iterator[None]:
-    """Jobs run with --preload, their fork servers come from one process, and `keepstep` commands from another: see
-    tests/prefork/workers.py and commands.py.
+    """Run jobs with --preload, and fork their fork servers and `keepstep` commands from prefork servers.
 
-    KEEPSTEP_TEST_PRELOAD=0: every process imports for itself what it needs.
+    See tests/prefork. Set KEEPSTEP_TEST_PRELOAD=0 to start every process normally.
     """
     if os.environ.get("KEEPSTEP_TEST_PRELOAD") == "0":
         yield
@@ -68,7 +69,7 @@ def nursery(of_session: Path) -> Iterator[None]:
     folder = of_session / "nursery"
     workers, commands = folder / "workers", folder / "commands"
     with (
-        shared(
+        shared_servers(
             folder,
             ("tests.prefork.workers", str(workers), "torch"),
             ("tests.prefork.commands", str(commands)),
@@ -77,19 +78,19 @@ def nursery(of_session: Path) -> Iterator[None]:
     ):
         patch.setenv("TEST_NURSERY", str(workers))
         patch.setenv("KEEPSTEP_PRELOAD", "torch")
-        patch.setattr(Handed, "path", str(commands))
-        patch.setattr(Handed, "with_torch", f"{workers}{SCRIPTS}")
-        patch.setattr(subprocess, "Popen", Handed)
+        patch.setattr(PreforkPopen, "path", str(commands))
+        patch.setattr(PreforkPopen, "with_torch", f"{workers}{SCRIPTS}")
+        patch.setattr(subprocess, "Popen", PreforkPopen)
         yield
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    by_length(items)
+    sort_longest_first(items)
 
 
 def pytest_collection_finish() -> None:
-    """What was imported and collected stays to the end: the garbage collector need not look at it again."""
+    """Exclude imported modules and collected tests from later garbage collections."""
     gc.collect()
     gc.freeze()
 

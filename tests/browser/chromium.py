@@ -1,4 +1,4 @@
-"""A headless Chromium, spoken to over its DevTools protocol: opens files, looks like a phone or a desk, tells what went wrong."""
+"""A minimal DevTools client for headless Chromium."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ START_TIMEOUT_S = 30.0
 ANSWER_TIMEOUT_S = 20.0
 
 
-def program() -> str | None:
-    """Debian's name first."""
+def find_chromium() -> str | None:
+    """Return the path of the browser, or None."""
     return next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
 
 class Chromium:
-    """One browser with one page. Every message, error and request of the page is kept in `events`."""
+    """A browser with one page. `events` collects the page's messages, errors and requests."""
 
     def __init__(self, profile: Path) -> None:
-        found = program()
+        found = find_chromium()
         assert found is not None
         self._profile = profile
         self._process = subprocess.Popen(
@@ -46,16 +46,16 @@ class Chromium:
         self._number = 0
         self._open = ExitStack()
         try:
-            talk = connect(self._address(), max_size=None, compression=None, proxy=None)
-            self._socket = self._open.enter_context(talk)
-            targets = self.ask("Target.getTargets")["targetInfos"]
+            connection = connect(self._address(), max_size=None, compression=None, proxy=None)
+            self._socket = self._open.enter_context(connection)
+            targets = self.call("Target.getTargets")["targetInfos"]
             [page] = [target["targetId"] for target in targets if target["type"] == "page"]
-            self._session = self.ask("Target.attachToTarget", targetId=page, flatten=True)["sessionId"]
+            self._session = self.call("Target.attachToTarget", targetId=page, flatten=True)["sessionId"]
         except BaseException:
             self.close()
             raise
         for domain in ("Page", "Runtime", "Network", "Log"):
-            self.ask(f"{domain}.enable")
+            self.call(f"{domain}.enable")
 
     _session: str | None = None
 
@@ -68,23 +68,23 @@ class Chromium:
         self.close()
 
     def close(self) -> None:
-        """End the browser and all of its processes."""
+        """Kill the browser and all its processes."""
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait(10)
         self._open.close()
 
     def _address(self) -> str:
-        """The browser writes down where it listens once it does."""
+        """Wait for the browser to listen, and return its DevTools URL."""
         file, deadline_s = self._profile / "DevToolsActivePort", time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline_s:
             if file.exists() and len(lines := file.read_text().split()) == 2:
                 return f"ws://127.0.0.1:{lines[0]}{lines[1]}"
-            assert self._process.poll() is None, f"Chromium ended with {self._process.returncode}"
+            assert self._process.poll() is None, f"Chromium exited with code {self._process.returncode}"
             time.sleep(0.02)
         raise TimeoutError(f"Chromium did not listen within {START_TIMEOUT_S} s")
 
-    def ask(self, method: str, **values: Any) -> dict[str, Any]:
-        """One command and its answer. Raises RuntimeError when the browser refuses."""
+    def call(self, method: str, **values: Any) -> dict[str, Any]:
+        """Send a command and return its result. Raises RuntimeError if the browser rejects it."""
         self._number += 1
         message = {"id": self._number, "method": method, "params": values}
         if self._session is not None:
@@ -100,24 +100,24 @@ class Chromium:
                 return dict(answer["result"])
 
     def open(self, address: str) -> None:
-        """Go there and wait until it is loaded."""
+        """Navigate to `address` and wait for the page to load."""
         self.events.clear()
-        self.ask("Page.navigate", url=address)
+        self.call("Page.navigate", url=address)
         deadline_s = time.monotonic() + ANSWER_TIMEOUT_S
         while not any(event["method"] == "Page.loadEventFired" for event in self.events):
             self.events.append(json.loads(self._socket.recv(deadline_s - time.monotonic())))
 
-    def look_like(self, width: int, height: int, scheme: str, *, phone: bool = False) -> None:
-        """`scheme`: light or dark."""
-        self.ask(
+    def emulate(self, width: int, height: int, scheme: str, *, phone: bool = False) -> None:
+        """Emulate a screen. `scheme` is "light" or "dark"."""
+        self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width, height=height, deviceScaleFactor=2 if phone else 1, mobile=phone,
         )  # fmt: skip
-        self.ask("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
 
     def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression; a promise is awaited. Raises RuntimeError when it throws."""
-        answer = self.ask(
+        """Evaluate JavaScript, awaiting a promise. Raises RuntimeError if it throws."""
+        answer = self.call(
             "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True, userGesture=True
         )
         if "exceptionDetails" in answer:
@@ -125,22 +125,22 @@ class Chromium:
         return answer["result"].get("value")
 
     def screenshot(self, path: Path, *, whole: bool = True) -> None:
-        """A PNG of the page, also of what lies below its window."""
-        data = self.ask("Page.captureScreenshot", captureBeyondViewport=whole)["data"]
+        """Save a PNG of the page, including the part below the viewport if `whole`."""
+        data = self.call("Page.captureScreenshot", captureBeyondViewport=whole)["data"]
         path.write_bytes(base64.b64decode(data))
 
-    def complaints(self) -> list[str]:
-        """Errors and warnings of the page since it was opened."""
-        told = []
+    def errors(self) -> list[str]:
+        """Return the errors and warnings since the page was opened."""
+        messages = []
         for event in self.events:
             if event["method"] == "Runtime.exceptionThrown":
-                told.append(json.dumps(event["params"]["exceptionDetails"]))
+                messages.append(json.dumps(event["params"]["exceptionDetails"]))
             if event["method"] == "Log.entryAdded":
-                told.append(event["params"]["entry"]["text"])
-        return told
+                messages.append(event["params"]["entry"]["text"])
+        return messages
 
     def requested(self) -> list[str]:
-        """Every address that the page has asked for."""
+        """Return the URLs that the page has requested."""
         return [
             event["params"]["request"]["url"]
             for event in self.events

@@ -1,4 +1,4 @@
-"""One Chromium for all tests of this folder; without one they are skipped, and say so."""
+"""A shared Chromium for the browser tests, which are skipped if it is not installed."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.browser.chromium import Chromium, program
+from tests.browser.chromium import Chromium, find_chromium
 from tests.support.needs import lacking
 
 
 @pytest.fixture(scope="session")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
-    if program() is None:
-        lacking(
-            "chromium", "no Chromium here (Debian: apt-get install chromium): nothing was opened in a browser"
-        )
+    if find_chromium() is None:
+        lacking("chromium", "Chromium is not installed (Debian: apt-get install chromium)")
     with Chromium(tmp_path_factory.mktemp("chromium")) as browser:
         yield browser

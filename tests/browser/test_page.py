@@ -1,4 +1,4 @@
-"""A run's page in a real browser: complete without a network, readable on a phone and at a desk, in light and in dark."""
+"""Check in a browser that the HTML report is self-contained and readable at all widths and colour schemes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from keepstep.cli.main import run
 from tests.browser.chromium import Chromium
 from tests.unit.tools.test_report import run_with_a_kill
 
-# Text against what lies behind it, by the formula of WCAG 2 (1.4.3); below 4.5 it is hard to read.
-FAINT = """(() => {
+# Finds text whose contrast ratio is below 4.5, the minimum of WCAG 2 (1.4.3).
+LOW_CONTRAST = """(() => {
   const colour = text => text.match(/[\\d.]+/g).map(Number);
   const light = ([r, g, b]) => [r, g, b].map(c => (c /= 255) <= 0.03928 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4)
     .reduce((sum, c, i) => sum + c * [0.2126, 0.7152, 0.0722][i], 0);
@@ -30,7 +30,7 @@ FAINT = """(() => {
   }
   return faint;
 })()"""
-COVERED = """[...document.querySelectorAll('a.mark, .up span, .across')].flatMap((one, i, all) => all.slice(i + 1)
+OVERLAPPING = """[...document.querySelectorAll('a.mark, .up span, .across')].flatMap((one, i, all) => all.slice(i + 1)
   .filter(other => { const [a, b] = [one, other].map(e => e.getBoundingClientRect());
     return a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom; })
   .map(other => `${one.textContent} and ${other.textContent}`))"""
@@ -46,23 +46,25 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [360, 1200])
-def test_the_page_is_readable_everywhere(chromium: Chromium, address: str, width: int, scheme: str) -> None:
-    chromium.look_like(width, 800, scheme, phone=width < 500)
+def test_report_is_self_contained_and_readable(
+    chromium: Chromium, address: str, width: int, scheme: str
+) -> None:
+    chromium.emulate(width, 800, scheme, phone=width < 500)
     chromium.open(address)
-    assert chromium.requested() == [address] and chromium.complaints() == []
-    assert chromium.evaluate("document.documentElement.scrollWidth") <= width, "it must be scrolled sideways"
-    assert chromium.evaluate(FAINT) == [] and chromium.evaluate(COVERED) == []
+    assert chromium.requested() == [address] and chromium.errors() == []
+    assert chromium.evaluate("document.documentElement.scrollWidth") <= width, "the page scrolls horizontally"
+    assert chromium.evaluate(LOW_CONTRAST) == [] and chromium.evaluate(OVERLAPPING) == []
     dark = chromium.evaluate("getComputedStyle(document.body).backgroundColor") != "rgb(255, 255, 255)"
     assert dark == (scheme == "dark")
 
 
-def test_a_mark_in_the_chart_leads_to_its_incident(chromium: Chromium, address: str) -> None:
-    chromium.look_like(360, 800, "light", phone=True)
+def test_chart_marker_links_to_its_incident(chromium: Chromium, address: str) -> None:
+    chromium.emulate(360, 800, "light", phone=True)
     chromium.open(address)
     drawn = chromium.evaluate(
         "[...document.querySelectorAll('.chart path')].map(p => p.getBoundingClientRect().height)"
     )
-    assert len(drawn) == 3 and min(drawn) > 20, "loss with its range, and the time of a step"
+    assert len(drawn) == 3 and min(drawn) > 20, "expected loss, loss range and step time"
     chromium.evaluate("document.querySelector('a.mark').click()")
     assert "ended by SIGKILL" in chromium.evaluate("document.querySelector('article:target').innerText")
     assert (

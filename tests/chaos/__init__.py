@@ -1,1 +1,1 @@
-"""Random harm to real jobs."""
+"""Random fault injection into real jobs."""

@@ -1,7 +1,6 @@
-"""The job that the soak harms: much of what a training script does, in small, and paused where asked.
+"""The soak test's workload: a small script that uses most features of a real training loop.
 
-With `--permit FILE` it pauses between steps wherever the number in the file is reached. What it computes does
-not depend on the pauses.
+With `--permit FILE` it pauses at the step number in that file. Pauses do not affect the results.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from torch.utils.data.distributed import DistributedSampler
 import keepstep
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
-from network import block, spread
+from network import block, parallelize
 from permit import pause
 
 WIDTH, LAYERS, BATCH = 32, 4, 4
@@ -26,7 +25,7 @@ PAUSE_LIMIT_S = 400.0
 
 
 class Samples(Dataset[tuple[torch.Tensor, int]]):
-    """Sample i is made from i, with noise from the rank's own generator."""
+    """Sample i is derived from i, plus noise from the rank's global RNG."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -40,10 +39,10 @@ class Samples(Dataset[tuple[torch.Tensor, int]]):
 
 
 def build(parallel: str, world_size: int) -> nn.Module:
-    """With batch norm where its buffers are one rank's own."""
+    """Build the model, with batch norm under DDP to exercise per-rank buffers."""
     blocks = [block(WIDTH, WIDTH, norm=parallel == "ddp", dropout=0.1) for _ in range(LAYERS)]
     head = nn.Linear(WIDTH, 8)
-    return spread(blocks, head, parallel, world_size, torch.device("cpu"), bucket_cap_mb=0.01)
+    return parallelize(blocks, head, parallel, world_size, torch.device("cpu"), bucket_cap_mb=0.01)
 
 
 def main() -> None:
@@ -63,7 +62,9 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=200)
     totals = {"samples": 0}
     run.protect(model=model, optimizer=optimizer, scheduler=scheduler, totals=totals)
-    data = Samples(7 * BATCH * run.world_size)  # an epoch is seven steps: bursts end at other places
+    data = Samples(
+        7 * BATCH * run.world_size
+    )  # seven steps per epoch, so that epochs and bursts do not align
     sampler = DistributedSampler(data, num_replicas=run.world_size, rank=run.rank, shuffle=True)
     loader = DataLoader(data, BATCH, sampler=sampler)
 

@@ -1,7 +1,8 @@
-"""The soak: jobs are harmed at random, ranks are moved and signals come in, and each job must equal its reference bit for bit.
+"""Soak test: inject random faults, migrations and health signals, and compare each job with its baseline.
 
-`python -m tests.chaos.soak --kills 50 [--seed N] [--job N]`, or `make soak`. What is done comes from the seed
-(see plan.py); a job that fails names the command that repeats it. The moment within a step is the machine's.
+Run `python -m tests.chaos.soak --kills 50 [--seed N] [--job N]` or `make soak`. The schedule comes from the
+seed (see plan.py), and a failing job prints the command that repeats it. The exact timing within a step is
+not reproducible.
 """
 
 from __future__ import annotations
@@ -28,49 +29,49 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.faults import strikes
-from tests.chaos.plan import BURST_STEPS, Blow, JobPlan, Word, draw, plans
+from tests.chaos.plan import BURST_STEPS, Injection, JobPlan, Notice, draw, plans
 
 SCRIPT = Path(__file__).parent / "job.py"
-LIMIT_S = 300.0  # for any one thing that is waited for: nothing here is a measurement
+LIMIT_S = 300.0  # for each wait; generous, because nothing is measured
 ASK_EVERY_S = 0.3
 STEP_S = 0.25
-BLOWS_PER_JOB = 5
+INJECTIONS_PER_JOB = 5
 
 Log = Callable[[str], object]
 
 
 class SoakFailed(AssertionError):  # noqa: N818 - an outcome
-    """A job was not what its reference is. The message ends with the command that repeats it."""
+    """A job failed or differed from its baseline. The message ends with the command that repeats it."""
 
 
 @dataclass(slots=True)
-class Count:
-    """What a soak has done so far."""
+class Totals:
+    """Running totals of a soak test."""
 
     kills: int = 0
     missed: int = 0
     jobs: int = 0
     incidents: int = 0
     recomputed: int = 0
-    words: int = 0  # signals, and moves asked for
-    moves: int = 0  # planned ones that were finished
-    given_up: int = 0  # ranks that the policy had rebuilt
+    notices: int = 0  # health signals and migration requests
+    moves: int = 0  # completed migrations
+    rebuilt: int = 0  # ranks rebuilt by the policy
     struck: list[str] = field(default_factory=list)
 
 
 def soak(
-    folder: Path, seed: int, kills: int, *, blows_per_job: int = BLOWS_PER_JOB, say: Log = print
-) -> Count:
-    """Harm jobs until so many kills have struck. Raises SoakFailed at the first job that is not identical."""
-    count = Count()
-    references = References(folder)
-    most = 4 + 2 * kills // blows_per_job  # blows that never struck are made up for, within reason
-    for number, plan in enumerate(islice(plans(seed, blows_per_job), most)):
+    folder: Path, seed: int, kills: int, *, injections_per_job: int = INJECTIONS_PER_JOB, log: Log = print
+) -> Totals:
+    """Run jobs until `kills` faults have been injected. Raises SoakFailed at the first job that differs."""
+    count = Totals()
+    baselines = Baselines(folder)
+    most = 4 + 2 * kills // injections_per_job  # allow extra jobs for faults that never trigger
+    for number, plan in enumerate(islice(plans(seed, injections_per_job), most)):
         if count.kills >= kills:
             return count
-        one(folder, seed, number, plan, blows_per_job, references, count, say)
+        one(folder, seed, number, plan, injections_per_job, baselines, count, log)
     if count.kills < kills:
-        raise SoakFailed(f"seed {seed}: {count.kills} of {kills} kills struck in {most} jobs")
+        raise SoakFailed(f"seed {seed}: only {count.kills} of {kills} kills were injected in {most} jobs")
     return count
 
 
@@ -79,23 +80,23 @@ def one(
     seed: int,
     number: int,
     plan: JobPlan,
-    blows_per_job: int,
-    references: References,
-    count: Count,
-    say: Log,
+    injections_per_job: int,
+    baselines: Baselines,
+    count: Totals,
+    log: Log,
 ) -> None:
-    """One job of a soak. Raises SoakFailed with the command that repeats it."""
-    say(str(plan))
+    """Run one job. Raises SoakFailed with the command that repeats it."""
+    log(str(plan))
     try:
-        Harmed(plan, folder, seed, count, say).run(references)
+        FaultInjectedJob(plan, folder, seed, count, log).run(baselines)
     except (JobFailed, AssertionError) as error:
-        again = f"python -m tests.chaos.soak --seed {seed} --job {number} --blows {blows_per_job}"
-        blows = "\n".join(f"  {blow}" for blow in plan.blows)
-        raise SoakFailed(f"{plan}\n{blows}\n{error}\nrun directory: {folder}\nrepeat: {again}") from None
+        again = f"python -m tests.chaos.soak --seed {seed} --job {number} --injections {injections_per_job}"
+        injections = "\n".join(f"  {injection}" for injection in plan.injections)
+        raise SoakFailed(f"{plan}\n{injections}\n{error}\nrun directory: {folder}\nrepeat: {again}") from None
 
 
-class References:
-    """Undisturbed runs, one for each kind of job."""
+class Baselines:
+    """Cached baseline runs, one for each kind of job."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -107,7 +108,7 @@ class References:
             run_dir = self._folder / f"reference-{plan.parallel}-{plan.steps}"
             with _launch(plan, run_dir, [], spares=0) as job:
                 if (code := job.wait_for_exit(timeout_s=LIMIT_S)) != 0:
-                    raise JobFailed(f"the undisturbed run ended with {code}:\n{job.last_output()}")
+                    raise JobFailed(f"the baseline run exited with code {code}:\n{job.last_output()}")
                 job.reader.poll()
                 self._known[key] = job.reader.reports
         return self._known[key]
@@ -129,54 +130,54 @@ def _launch(plan: JobPlan, run_dir: Path, more: list[str], *, spares: int, fault
     )
 
 
-class Harmed:
-    """One job that is harmed in every burst but the first."""
+class FaultInjectedJob:
+    """A job that receives an injection in every burst but the first."""
 
-    def __init__(self, plan: JobPlan, folder: Path, seed: int, count: Count, say: Log) -> None:
+    def __init__(self, plan: JobPlan, folder: Path, seed: int, count: Totals, log: Log) -> None:
         self._plan = plan
         self._folder = folder
         self._count = count
-        self._say = say
+        self._log = log
         self._choice = random.Random(f"{seed}/{plan.name}")
         self._permit = folder / f"{plan.name}.permit"
-        self._harmed: set[int] = set()  # workers, by whom an incident is explained
+        self._faulted: set[int] = set()  # workers that may legitimately appear as victims
 
-    def run(self, references: References) -> None:
-        """Harm it, let it end, and compare. Raises JobFailed or AssertionError."""
+    def run(self, baselines: Baselines) -> None:
+        """Run the job with its faults and compare it with the baseline. Raises JobFailed or AssertionError."""
         plan = self._plan
-        reference = references.of(plan)
-        faults = [fault for blow in plan.blows for fault in blow.faults]
+        baseline = baselines.of(plan)
+        faults = [fault for injection in plan.injections for fault in injection.faults]
         more = ["--permit", str(self._permit), *(["--symmetric"] if plan.symmetric else [])]
         self._allow(BURST_STEPS)
         ordered = "[" + ", ".join(f'"{fault}"' for fault in faults) + "]"
         run_dir = self._folder / plan.name
         with _launch(plan, run_dir, more, spares=plan.spares, faults=ordered) as job:
-            for burst, blow in enumerate(plan.blows, 1):
+            for burst, injection in enumerate(plan.injections, 1):
                 self._await_pause(job, burst * BURST_STEPS)
-                if blow.word is not None and blow.word.early:
-                    self._tell(job, blow.word)
-                if blow.awaits_spares:
+                if injection.notice is not None and injection.notice.early:
+                    self._send_notice(job, injection.notice)
+                if injection.awaits_spares:
                     self._await_spares(job)
-                if not blow.signal and not blow.faults:
-                    self._let_move(job, burst * BURST_STEPS)
+                if not injection.signal and not injection.faults:
+                    self._finish_migration(job, burst * BURST_STEPS)
                 self._allow((burst + 1) * BURST_STEPS)
-                if blow.word is not None and not blow.word.early:
-                    self._tell(job, blow.word)
-                if blow.signal:
-                    self._strike(job, blow)
+                if injection.notice is not None and not injection.notice.early:
+                    self._send_notice(job, injection.notice)
+                if injection.signal:
+                    self._send_signal(job, injection)
             self._allow(plan.steps)
             code = job.wait_for_exit(timeout_s=LIMIT_S, each_poll=job.reader.poll)
             assert code == 0, f"exit code {code}:\n{job.last_output(40)}"
-            self._judge(job, reference)
+            self._verify(job, baseline)
         self._count.jobs += 1
 
-    # ---- while it runs ----------------------------------------------------------------------------
+    # ---- injection ----
 
     def _allow(self, steps: int) -> None:
         permit_steps(self._permit, steps)
 
-    def _let_move(self, job: LaunchedJob, steps: int) -> None:
-        """One step after the other, so that a slow machine can follow, until nobody is on the way any more."""
+    def _finish_migration(self, job: LaunchedJob, steps: int) -> None:
+        """Permit one step at a time, so that a slow machine keeps up, until no migration is pending."""
         for step in range(steps + 1, steps + BURST_STEPS):
             self._allow(step)
             until_s = time.monotonic() + STEP_S
@@ -194,7 +195,7 @@ class Harmed:
         job.wait_until(paused, timeout_s=LIMIT_S, what=f"all ranks to have finished {steps} steps")
 
     def _await_spares(self, job: LaunchedJob) -> None:
-        """Or until a recovery or the target of a move waits for the paused ranks."""
+        """Wait until the spares are ready, or a recovery or migration target is waiting for the paused ranks."""
         ready = "hot" if self._plan.symmetric else "warm"
         asked_s = 0.0
 
@@ -203,7 +204,7 @@ class Harmed:
             if time.monotonic() - asked_s < ASK_EVERY_S:
                 return False
             asked_s = time.monotonic()
-            with contextlib.suppress(UsageError, NoAnswer):  # the policy keeps nothing out
+            with contextlib.suppress(UsageError, NoAnswer):  # undo any drain by the policy
                 request(RunDirectory(job.run_dir), "/api/undrains", {"node": "node0"})
             status, spares = job.status(), job.spares()
             if (status.get("incident") or {}).get("state") == "open":
@@ -214,26 +215,26 @@ class Harmed:
 
         job.wait_until(there, timeout_s=LIMIT_S, what=f"{self._plan.spares} spares that are {ready}")
 
-    def _tell(self, job: LaunchedJob, word: Word) -> None:
-        """A signal or a wish. A wish that cannot be granted is refused, and that is the end of it."""
+    def _send_notice(self, job: LaunchedJob, notice: Notice) -> None:
+        """Send a health signal or a migration request. A rejected request is not retried."""
         run, outcome = RunDirectory(job.run_dir), ""
-        place = next((row for row in job.status().get("workers", ()) if row["rank"] == word.rank), None)
+        place = next((row for row in job.status().get("workers", ()) if row["rank"] == notice.rank), None)
         if place is None or place["slot"] is None:
             return
-        xid = {"source": "kernel", "kind": "xid", "severity": "critical", "code": word.xid}
+        xid = {"source": "kernel", "kind": "xid", "severity": "critical", "code": notice.xid}
         try:
-            if word.xid:
+            if notice.xid:
                 request(run, "/api/signals", {"node": place["node"], "slot": place["slot"], **xid})
             else:
-                request(run, "/api/moves", {"rank": word.rank, "reason": "a test", "by": "the soak"})
+                request(run, "/api/moves", {"rank": notice.rank, "reason": "a test", "by": "the soak"})
         except (UsageError, NoAnswer) as error:
             outcome = f" ({error})"
-        self._count.words += 1
-        self._say(f"  {word}{outcome}")
+        self._count.notices += 1
+        self._log(f"  {notice}{outcome}")
 
-    def _strike(self, job: LaunchedJob, blow: Blow) -> None:
-        """The harm that comes from outside."""
-        if blow.at_spare:
+    def _send_signal(self, job: LaunchedJob, injection: Injection) -> None:
+        """Send an external signal to a rank or spare."""
+        if injection.at_spare:
             for worker in job.spares():
                 pid = job.workers().get(worker)
                 if pid is not None:
@@ -241,53 +242,53 @@ class Harmed:
                         os.kill(pid, signal.SIGKILL)
                     self._note(f"SIGKILL to spare {worker}", worker)
                     return
-            self._miss(f"{blow.harm}: no spare was there")
+            self._miss(f"{injection.harm}: there was no spare")
             return
 
         def reached() -> bool:
             job.reader.poll()
-            newest = job.newest(blow.rank)
-            return newest is not None and newest.step >= blow.step
+            newest = job.newest(injection.rank)
+            return newest is not None and newest.step >= injection.step
 
-        job.wait_until(reached, timeout_s=LIMIT_S, what=f"step {blow.step}", poll_s=0.002)
-        moment_s = time.monotonic() + blow.fraction * job.reader.reports.step_time_s(blow.rank)
+        job.wait_until(reached, timeout_s=LIMIT_S, what=f"step {injection.step}", poll_s=0.002)
+        moment_s = time.monotonic() + injection.fraction * job.reader.reports.step_time_s(injection.rank)
         job.wait_until(
-            lambda: time.monotonic() >= moment_s, timeout_s=LIMIT_S, what="the moment", poll_s=0.001
+            lambda: time.monotonic() >= moment_s, timeout_s=LIMIT_S, what="the injection time", poll_s=0.001
         )
         try:
-            harm = job.strike(blow.rank, signal.Signals[f"SIG{blow.signal}"])
+            harm = job.strike(injection.rank, signal.Signals[f"SIG{injection.signal}"])
         except (JobFailed, ProcessLookupError):
-            if blow.word is None:
+            if injection.notice is None:
                 raise
-            self._miss(f"{blow.harm}: its worker had left just then")
+            self._miss(f"{injection.harm}: the worker had just exited")
             return
-        newest = job.newest(blow.rank)
-        self._note(f"{blow.harm} (in or after step {newest.step if newest else '?'})", harm.worker)
+        newest = job.newest(injection.rank)
+        self._note(f"{injection.harm} (in or after step {newest.step if newest else '?'})", harm.worker)
 
     def _note(self, what: str, worker: int) -> None:
-        self._harmed.add(worker)
+        self._faulted.add(worker)
         self._count.kills += 1
         self._count.struck.append(what)
-        self._say(f"  {what}: worker {worker}")
+        self._log(f"  {what}: worker {worker}")
 
     def _miss(self, what: str) -> None:
         self._count.missed += 1
-        self._say(f"  never struck: {what}")
+        self._log(f"  not injected: {what}")
 
-    # ---- afterwards ---------------------------------------------------------------------------------
+    # ---- verification ----
 
-    def _judge(self, job: LaunchedJob, reference: Reports) -> None:
+    def _verify(self, job: LaunchedJob, baseline: Reports) -> None:
         incidents = job.incidents()
-        faults = [fault for blow in self._plan.blows for fault in blow.faults]
+        faults = [fault for injection in self._plan.injections for fault in injection.faults]
         for strike in strikes(faults, job.run_dir, incidents):
             if strike.struck and strike.worker is not None:
                 self._note(f"{strike.fault.kind} {strike.fault}", strike.worker)
             else:
                 self._miss(strike.why_not(self._plan.steps))
                 if strike.worker is not None:
-                    self._harmed.add(strike.worker)
+                    self._faulted.add(strike.worker)
         reports = job.reader.reports
-        comparison = compare(reference, reports)
+        comparison = compare(baseline, reports)
         assert comparison.identical, f"not identical: {comparison.difference}\n{job.last_output(60)}"
         twice = recomputation(line for lines in reports.lines.values() for line in lines)
         lost = sum(int(incident["steps_lost"]) for incident in incidents)
@@ -296,19 +297,19 @@ class Harmed:
         )
         for incident in incidents:
             assert incident["state"] == "closed", f"incident {incident['number']} is still open"
-            given_up = {v["worker"] for v in incident["victims"] if "is given up: " in v["reason"]}
-            self._count.given_up += len(given_up)
+            rebuilt = {v["worker"] for v in incident["victims"] if "is given up: " in v["reason"]}
+            self._count.rebuilt += len(rebuilt)
             self._count.moves += incident["resolution"] == "moved"
-            innocent = [v for v in incident["victims"] if v["worker"] not in self._harmed | given_up]
-            assert not innocent, f"nobody harmed these, yet they were taken for dead: {innocent}"
-        self._does_not_flap(job)
-        self._leaves_nothing(job)
+            healthy = [v for v in incident["victims"] if v["worker"] not in self._faulted | rebuilt]
+            assert not healthy, f"healthy workers were declared dead: {healthy}"
+        self._check_migration_limits(job)
+        self._check_no_leaks(job)
         self._count.incidents += len(incidents)
         self._count.recomputed += sum(int(incident["steps_recomputed"]) for incident in incidents)
-        self._say(f"  identical: {comparison.steps} steps, {len(incidents)} incidents")
+        self._log(f"  identical: {comparison.steps} steps, {len(incidents)} incidents")
 
-    def _does_not_flap(self, job: LaunchedJob) -> None:
-        """Nobody is moved more often than the policy allows; no job here lasts an hour."""
+    def _check_migration_limits(self, job: LaunchedJob) -> None:
+        """Check the policy's hourly migration limits. No job here lasts an hour."""
         with LedgerReader(job.run_dir / "ledger.sqlite") as reader:
             notes = [entry.value() for entry in reader.entries() if entry.kind == "note"]
         decided = [note for note in notes if note["about"] == "policy" and not note["refused"]]
@@ -317,7 +318,7 @@ class Harmed:
         assert len(moved) <= policy.spares_per_hour, moved
         assert all(moved.count(rank) <= policy.moves_per_rank_per_hour for rank in moved), moved
 
-    def _leaves_nothing(self, job: LaunchedJob) -> None:
+    def _check_no_leaks(self, job: LaunchedJob) -> None:
         with LedgerReader(job.run_dir / "ledger.sqlite") as reader:
             names = [entry.value()["job"] for entry in reader.entries() if entry.kind == "job"]
         left = [str(path) for name in names for path in Path("/dev/shm").glob(f"keepstep-{name}*")]
@@ -329,36 +330,38 @@ def main() -> int:
         prog="python -m tests.chaos.soak", description=(__doc__ or "").splitlines()[0]
     )
     parser.add_argument("--kills", type=int, default=50)
-    parser.add_argument("--seed", type=int, help="repeats what was drawn [drawn, and printed]")
-    parser.add_argument("--job", type=int, help="only this job of the seed")
-    parser.add_argument("--blows", type=int, default=BLOWS_PER_JOB, help="harms per job [%(default)s]")
-    parser.add_argument("--keep", type=Path, help="where the run directories go [a temporary folder]")
+    parser.add_argument("--seed", type=int, help="seed to repeat [default: random, and printed]")
+    parser.add_argument("--job", type=int, help="run only this job of the seed")
+    parser.add_argument(
+        "--injections", type=int, default=INJECTIONS_PER_JOB, help="injections per job [%(default)s]"
+    )
+    parser.add_argument("--keep", type=Path, help="parent of the run directories [default: a temporary one]")
     arguments = parser.parse_args()
     seed = random.SystemRandom().randrange(1_000_000) if arguments.seed is None else arguments.seed
     folder = arguments.keep or Path(tempfile.mkdtemp(prefix="keepstep-soak-"))
     folder.mkdir(parents=True, exist_ok=True)
-    say = lambda text: print(text, flush=True)  # noqa: E731
-    say(f"seed {seed}, run directories under {folder}")
-    count = Count()
+    log = lambda text: print(text, flush=True)  # noqa: E731
+    log(f"seed {seed}, run directories under {folder}")
+    count = Totals()
     try:
         if arguments.job is None:
-            count = soak(folder, seed, arguments.kills, blows_per_job=arguments.blows, say=say)
+            count = soak(folder, seed, arguments.kills, injections_per_job=arguments.injections, log=log)
         else:
-            plan = draw(seed, arguments.job, arguments.blows)
-            one(folder, seed, arguments.job, plan, arguments.blows, References(folder), count, say)
+            plan = draw(seed, arguments.job, arguments.injections)
+            one(folder, seed, arguments.job, plan, arguments.injections, Baselines(folder), count, log)
     except SoakFailed as error:
-        say(f"FAILED {error}")
+        log(f"FAILED {error}")
         return 1
-    say(told(seed, count))
+    log(summary(seed, count))
     return 0
 
 
-def told(seed: int, count: Count) -> str:
-    """The soak in one line."""
+def summary(seed: int, count: Totals) -> str:
+    """Return a one-line summary."""
     return (
         f"seed {seed}: {count.kills} kills in {count.jobs} jobs, all identical; {count.incidents} incidents, "
-        f"{count.recomputed} steps computed again, no committed step lost; {count.missed} blows never struck; "
-        f"{count.words} signals and wishes: ranks moved {count.moves} times, and {count.given_up} rebuilt for a signal"
+        f"{count.recomputed} steps recomputed, no committed step lost; {count.missed} faults not injected; "
+        f"{count.notices} signals and migration requests: {count.moves} migrations, {count.rebuilt} ranks rebuilt"
     )
 
 

@@ -1,4 +1,4 @@
-"""`python -m tests.model [--full] [--keep-ways] [NAME ...]`: explore worlds and holes, and print what was seen."""
+"""Run the model checker: `python -m tests.model [--full] [--save-traces] [NAME ...]`."""
 
 from __future__ import annotations
 
@@ -8,47 +8,49 @@ import time
 
 from tests.model.explore import explore
 from tests.model.model import Model
-from tests.model.ways import keep
-from tests.model.worlds import FULL, HOLES, LONG_HOLES, QUICK
+from tests.model.traces import save_trace
+from tests.model.worlds import FULL, MUTANTS, QUICK, SLOW_MUTANTS
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Exit code 0 when every world holds and every hole breaks."""
+    """Return 0 if every world satisfies the invariants and every mutant violates them."""
     parser = argparse.ArgumentParser(prog="python -m tests.model")
-    parser.add_argument("--full", action="store_true", help="the larger worlds as well (many minutes)")
     parser.add_argument(
-        "--keep-ways",
-        action="store_true",
-        help="write the way into each long hole, for the tests to go again",
+        "--full", action="store_true", help="also check the larger worlds (takes many minutes)"
     )
-    parser.add_argument("names", nargs="*", help="only these worlds and holes")
+    parser.add_argument(
+        "--save-traces",
+        action="store_true",
+        help="save the counterexample of each slow mutant, for the tests to replay",
+    )
+    parser.add_argument("names", nargs="*", help="check only these worlds and mutants")
     arguments = parser.parse_args(argv)
     worlds = {**QUICK, **(FULL if arguments.full or arguments.names else {})}
-    unknown = set(arguments.names) - set(worlds) - set(HOLES)
+    unknown = set(arguments.names) - set(worlds) - set(MUTANTS)
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
     wrong = 0
     for name, world in worlds.items():
         if not arguments.names or name in arguments.names:
             wrong += report(name, Model(world), "")
-    for name, hole in HOLES.items():
+    for name, mutant in MUTANTS.items():
         wanted = name in arguments.names or (
-            not arguments.names and (arguments.full or name not in LONG_HOLES)
+            not arguments.names and (arguments.full or name not in SLOW_MUTANTS)
         )
         if wanted:
-            model = Model(hole.world, **hole.options)
-            wrong += report(f"without {name}", model, hole.finding, name if arguments.keep_ways else "")
+            model = Model(mutant.world, **mutant.options)
+            wrong += report(f"without {name}", model, mutant.expected, name if arguments.save_traces else "")
     return 1 if wrong else 0
 
 
-def report(name: str, model: Model, finding: str, kept_as: str = "") -> bool:
-    """Print one search; True when it did not see what it should."""
+def report(name: str, model: Model, expected: str, save_as: str = "") -> bool:
+    """Run and print one search. Return True if the result is not the expected one."""
     began_s = time.monotonic()
     found = explore(model)
-    right = finding in found.broken if finding else not found.broken
+    right = expected in found.violation if expected else not found.violation
     print(f"{'' if right else 'WRONG: '}{name}: {time.monotonic() - began_s:.1f} s, {found}", flush=True)
-    if right and kept_as in LONG_HOLES:
-        keep(kept_as, found.way)
+    if right and save_as in SLOW_MUTANTS:
+        save_trace(save_as, found.trace)
     return not right
 
 

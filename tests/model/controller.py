@@ -1,4 +1,4 @@
-"""The controller's rows: which generation it may append, and what it forgets when it crashes."""
+"""The controller's moves: the generations it may append, and what it loses in a crash."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from keepstep.core.state.generations import planned_generation, succeeding_gener
 from keepstep.core.types import Generation
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.workers import Workers
-from tests.model.world import GONE_ON, LEARNT, Entry, Move, State
+from tests.model.world import PLAN_KNOWN, RESUMED, Entry, Move, State
 
 
 class Controller(Workers):
-    """When the controller acts, and on what."""
+    """Adds the controller's moves to the model."""
 
     def controller_moves(self, state: State) -> Iterator[Move]:
         def go(label: str, act: Callable[[State], object], fault: bool = False) -> Move:
@@ -65,8 +65,8 @@ class Controller(Workers):
                 f"controller appends g{new.number}: same map", lambda s, new=new: self.append(s, new, ())
             )
         in_base = any(numbers[x] == g.number - 1 and not state.processes[x].fenced for x in waiting)
-        if self.rules.pending and g.planned and not newest.told and not bad and in_base:
-            yield go(f"controller tells planned g{g.number} to all", self.tell_plan)
+        if self.rules.pending and g.planned and not newest.announced and not bad and in_base:
+            yield go(f"controller announces planned g{g.number}", self.announce_plan)
         if state.budget["plan"] and not bad and pool and not g.donors and self.settled(state, g):
             for rank in range(len(g.ranks)) if len(set(self.world.shards)) > 1 else (0,):
                 new = planned_generation(g, {rank: pool[0]}, "")
@@ -78,29 +78,29 @@ class Controller(Workers):
         if g.donors and not newest.retired:
             donor, rank = next(iter(g.donors.items()))
             target = state.processes[g.ranks[rank]]
-            inside = target.alive and target.machine.generation is g and target.machine.phase in LEARNT
+            inside = target.alive and target.machine.generation is g and target.machine.phase in PLAN_KNOWN
             if inside and target.content is not None and not target.torn:
                 yield go(f"controller retires w{donor}", lambda s: self.retire(s, donor))
 
     def settled(self, state: State, g: Generation) -> bool:
         machines = [state.processes[x].machine for x in g.members]
-        return all(m.generation is g and m.phase in GONE_ON for m in machines)
+        return all(m.generation is g and m.phase in RESUMED for m in machines)
 
     def append(self, state: State, generation: Generation, gone: Sequence[int]) -> None:
         for x in gone:
             state.process(x).fenced = True
         if any(e.votes and e.generation.number == generation.number for e in state.ledger):
-            state.bad = "two maps with one generation number"
+            state.bad = "two rank maps with one generation number"
         state.ledger.append(Entry(generation))
         state.known = len(state.ledger) - 1
 
     def plan(self, state: State, generation: Generation) -> None:
         state.budget["plan"] -= 1
-        state.ledger.append(Entry(generation, told=False))
+        state.ledger.append(Entry(generation, announced=False))
         state.known = len(state.ledger) - 1
 
-    def tell_plan(self, state: State) -> None:
-        state.entry(state.known).told = True
+    def announce_plan(self, state: State) -> None:
+        state.entry(state.known).announced = True
 
     def retire(self, state: State, donor: int) -> None:
         state.entry(state.known).retired = True
@@ -111,13 +111,13 @@ class Controller(Workers):
         state.budget["controller"] -= 1
         state.up = False
         for i in range(len(state.ledger)):
-            state.entry(i).told = False  # what was still on its way is lost
+            state.entry(i).announced = False  # messages in flight are lost
         state.known -= lost_writes
 
     def restart(self, state: State) -> None:
         state.up = True
         if self.rules.retell:
-            state.entry(state.known).told = True
+            state.entry(state.known).announced = True
         if not self.rules.fence:
             for x, process in enumerate(state.processes):
                 if process.alive and process.fenced:

@@ -1,4 +1,4 @@
-"""Breadth-first search; the first broken promise is told with its shortest way."""
+"""Breadth-first search for the shortest trace that violates an invariant."""
 
 from __future__ import annotations
 
@@ -14,68 +14,70 @@ from tests.model.world import State
 
 
 @dataclass(frozen=True, kw_only=True)
-class Found:
-    """What a search saw. `broken` is empty when every promise holds in every state."""
+class SearchResult:
+    """The result of a search. `violation` is empty if all invariants hold in every state."""
 
     states: int
     goals: int
-    broken: str = ""
-    way: tuple[str, ...] = ()
+    violation: str = ""
+    trace: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        steps = "\n".join(f"  {number:3} {label}" for number, label in enumerate(self.way, 1))
-        return f"{self.states} states, {self.goals} goals: {self.broken or 'every promise holds'}\n{steps}"
+        steps = "\n".join(f"  {number:3} {label}" for number, label in enumerate(self.trace, 1))
+        return f"{self.states} states, {self.goals} goals: {self.violation or 'all invariants hold'}\n{steps}"
 
 
-def explore(model: Model, limit: int = 2_000_000, start: State | None = None) -> Found:
-    """Search all states, up to `limit`, from the world's beginning or from `start` on.
+def explore(model: Model, limit: int = 2_000_000, start: State | None = None) -> SearchResult:
+    """Search up to `limit` states, from `start` or the initial state.
 
-    Visited states are kept as 64-bit hashes of the whole state.
+    Visited states are stored as 64-bit hashes.
     """
-    with _verdicts_of(model):
+    with _use_planner_of(model):
         return _search(model, limit, start or model.start())
 
 
-def follow(model: Model, way: Sequence[str]) -> tuple[list[State], str]:
-    """Go a known way for as long as the model offers it: the states at its end, and what broke there.
+def replay(model: Model, trace: Sequence[str]) -> tuple[list[State], str]:
+    """Replay a trace as far as the model allows, and return the final states and any violation.
 
-    There can be several states: different moves may be told in the same words.
+    There can be several final states, because different moves can have the same label.
     """
     states = [model.start()]
-    with _verdicts_of(model):
-        for wanted in way:
+    with _use_planner_of(model):
+        for wanted in trace:
             new = [new for state in states for label, new, _ in model.moves(state) if label == wanted]
             if not new:
                 break
             states = new
-            if broken := next(filter(None, map(model.broken, states)), ""):
-                return states, broken
+            if violation := next(filter(None, map(model.violation, states)), ""):
+                return states, violation
     return states, ""
 
 
 @contextmanager
-def _verdicts_of(model: Model) -> Iterator[None]:
-    """The machines count votes by the model's rule, which remembers: the same votes come in many states."""
-    shipped = worker_module.verdict
+def _use_planner_of(model: Model) -> Iterator[None]:
+    """Make the workers use the model's cached recovery planner, since the same votes recur in many states."""
+    original = worker_module.verdict
     worker_module.verdict = model.decide
     try:
         yield
     finally:
-        worker_module.verdict = shipped
+        worker_module.verdict = original
 
 
-def _search(model: Model, limit: int, start: State) -> Found:
+def _search(model: Model, limit: int, start: State) -> SearchResult:
     first = start.key()
-    came: dict[int, tuple[int, str] | None] = {first: None}
+    parents: dict[int, tuple[int, str] | None] = {first: None}
     todo: deque[tuple[State, int]] = deque([(start, first)])
     goals = 0
 
-    def found(broken: str, key: int | None = None, last: str = "") -> Found:
-        way = [last] if last else []
-        while key is not None and (step := came[key]) is not None:
+    def found(violation: str, key: int | None = None, last: str = "") -> SearchResult:
+        trace = [last] if last else []
+        while key is not None and (step := parents[key]) is not None:
             key, label = step
-            way.append(label)
-        return Found(states=len(came), goals=goals, broken=broken, way=tuple(reversed(way)))
+            trace.append(label)
+        return SearchResult(
+            states=len(parents), goals=goals, violation=violation, trace=tuple(reversed(trace))
+        )
 
     while todo:
         state, key = todo.popleft()
@@ -84,19 +86,19 @@ def _search(model: Model, limit: int, start: State) -> Found:
             for label, new, fault in model.moves(state):
                 progress |= not fault
                 new_key = new.key()
-                if new_key in came and not new.bad:
+                if new_key in parents and not new.bad:
                     continue
-                broken = model.broken(new)
-                if broken:
-                    return found(broken, key, label)
-                came[new_key] = (key, label)
+                violation = model.violation(new)
+                if violation:
+                    return found(violation, key, label)
+                parents[new_key] = (key, label)
                 todo.append((new, new_key))
         except InvariantError as error:
-            return found(f"the machine itself: {error}", key)
+            return found(f"invariant error in the state machine: {error}", key)
         if model.is_goal(state):
             goals += 1
         elif not progress:
             return found("no move is left: training does not resume", key)
-        if len(came) > limit:
+        if len(parents) > limit:
             return found(f"the limit of {limit} states was reached")
     return found("")

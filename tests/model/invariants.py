@@ -1,4 +1,4 @@
-"""What must hold in every state: the invariants of protocol.md, over machines and the truth about them."""
+"""The protocol's invariants, checked by comparing each state machine with what its worker really holds."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from keepstep.core.types import RecoveryPlan, Vote
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
-from keepstep.core.worker.recovery_plan import verdict as shipped_verdict
+from keepstep.core.worker.recovery_plan import verdict as production_planner
 from tests.model.world import Content, Entry, Process, Rules, State, World, lineage_of
 
 
-class Promises:
-    """Looks at states, changes none but to note what is broken."""
+class Invariants:
+    """Checks states. It modifies a state only to record a violation."""
 
     def __init__(
         self,
         world: World,
         rules: Rules | None = None,
         machine: type[WorkerMachine] = WorkerMachine,
-        decide: Callable[[Sequence[Vote]], RecoveryPlan] = shipped_verdict,
+        decide: Callable[[Sequence[Vote]], RecoveryPlan] = production_planner,
     ) -> None:
         self.world = world
         self.rules = rules or Rules()
         self.machine = machine
         self._decide = decide
-        self._verdicts: dict[tuple[Vote, ...], RecoveryPlan] = {}
+        self._plans: dict[tuple[Vote, ...], RecoveryPlan] = {}
 
     def decide(self, votes: Sequence[Vote]) -> RecoveryPlan:
         key = tuple(sorted(votes, key=lambda vote: vote.worker))
-        if key not in self._verdicts:
-            self._verdicts[key] = self._decide(key)
-        return self._verdicts[key]
+        if key not in self._plans:
+            self._plans[key] = self._decide(key)
+        return self._plans[key]
 
     def live(self, state: State, entry: Entry) -> list[Process]:
         members = {*entry.generation.members, *state.ledger[state.known].generation.members}
@@ -43,7 +43,7 @@ class Promises:
         ]
 
     def live_contents(self, state: State, entry: Entry) -> Iterator[Content]:
-        """Contents of which every shard has a live copy, or the gradients to make it."""
+        """Yield the contents for which every shard has a live copy, or the gradients to produce one."""
         held: dict[Content, set[str]] = {}
         for process in self.live(state, entry):
             if process.content is not None and not process.torn:
@@ -57,15 +57,15 @@ class Promises:
         if self.decide(tuple(entry.votes.values())).target is not None:
             return
         there = [p for p in members if p.machine.generation is entry.generation]
-        if not any(p.alive and not p.fenced for p in there):  # nobody will learn this verdict
+        if not any(p.alive and not p.fenced for p in there):  # no live worker will act on this plan
             return
         if any(p.destroyed for p in state.processes):
             state.bad = "a rollback because the protocol itself destroyed a live copy"
         for content in self.live_contents(state, entry):
             state.bad = f"a rollback although every shard had a live copy of {content}"
 
-    def broken(self, state: State) -> str:
-        """The first promise that this state breaks, or nothing."""
+    def violation(self, state: State) -> str:
+        """Return the first invariant that this state violates, or ""."""
         if state.bad:
             return state.bad
         truth: dict[tuple[int, int], Content] = {}
@@ -77,7 +77,7 @@ class Promises:
             if machine.has_state and machine.phase not in MASKED:
                 content = process.content
                 if content is None or process.torn:
-                    return f"w{x} claims a state that it does not hold whole"
+                    return f"w{x} claims a state that it holds only in part"
                 if machine.lineage.digest != lineage_of(content).digest or machine.step_count != len(content):
                     return f"w{x} claims step {machine.step_count}, but holds {content}"
             if x in members and not process.fenced and machine.phase in (P.RUN, P.GATE):
@@ -97,7 +97,7 @@ class Promises:
 
     def is_goal(self, state: State) -> bool:
         known = state.known
-        if state.ledger[known].generation.planned and not state.ledger[known].told:
+        if state.ledger[known].generation.planned and not state.ledger[known].announced:
             known -= 1  # training ended while a switch was still pending
         g = state.ledger[known].generation
         return state.up and all(

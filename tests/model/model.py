@@ -1,11 +1,11 @@
-"""Every interleaving of worker steps, controller rows, messages and faults, up to a world's bounds.
+"""All interleavings of worker steps, controller decisions, messages and faults within a world's bounds.
 
-The workers are shipped WorkerMachines and the maps come from the shipped `core.generations`; here
-are only the network, the faults and when the controller acts. `Rules` switches single rules of the
-controller off, `machine` and `decide` replace the worker and the verdict, for the holes alone.
+Workers are the production WorkerMachine, and rank maps come from `core.generations`. Only the network, the
+faults and the controller's timing are modelled. Mutants use `Rules` to disable a controller rule, and
+`machine` and `decide` to replace the worker and the recovery planner.
 
-A move of the protocol always raises (generation, step, phase), and faults bound the generations:
-"no state without a move short of the goal" is therefore "training resumes".
+Every protocol move increases (generation, step, phase), and the fault budgets bound the generations. So if
+every non-goal state has a move, training always resumes.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from keepstep.core.worker.events import PlanAnnounced, PlanDue
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.controller import Controller
-from tests.model.world import LEARNT, Entry, Move, Process, State
+from tests.model.world import PLAN_KNOWN, Entry, Move, Process, State
 
 
 class Model(Controller):
-    """Successors of one world's states."""
+    """Generates the initial state and the successors of each state."""
 
     def start(self) -> State:
         state = State()
@@ -42,7 +42,7 @@ class Model(Controller):
         return state
 
     def moves(self, state: State) -> Iterator[Move]:
-        """(label, successor, whether it is a fault) of every move."""
+        """Yield (label, successor, is_fault) for every enabled move."""
         for x, process in enumerate(state.processes):
             if process.alive:
                 yield from self.worker_moves(state, x, process)
@@ -55,8 +55,8 @@ class Model(Controller):
 
         def go(label: str, act: Callable[[State], object], fault: bool = False) -> Move:
             new = state.copy()
-            said = act(new)
-            return (f"{label}: {said}" if isinstance(said, str) else label, new, fault)
+            detail = act(new)
+            return (f"{label}: {detail}" if isinstance(detail, str) else label, new, fault)
 
         if state.budget["crash"] and not (process.fenced and generation is None):
             yield go(f"CRASH {name}", lambda s: self.crash(s, x), True)
@@ -69,7 +69,7 @@ class Model(Controller):
                 or (phase in MASKED and self.deferred(process))
             ):
                 continue
-            if entry.told:
+            if entry.announced:
                 yield go(
                     f"{name} is interrupted, connects and votes in g{j}",
                     lambda s, j=j: self.interrupt(s, x, j),
@@ -77,7 +77,7 @@ class Model(Controller):
             elif entry.generation.planned and phase is P.PARKED and x in entry.generation.ranks:
                 plan = PlanAnnounced(generation=entry.generation)
                 yield go(f"{name} connects ahead to g{j}", lambda s, plan=plan: self.take(s, x, plan))
-                source = self.lending(state, entry.generation, x)
+                source = self.migration_source(state, entry.generation, x)
                 if source is not None and state.processes[source].content != process.content:
                     yield go(f"{name} adopts the state of w{source}", lambda s, y=source: self.adopt(s, x, y))
         if process.late >= 0:
@@ -86,21 +86,21 @@ class Model(Controller):
             return
         entry = state.ledger[generation.number]
         step = machine.step_count
-        playing = x in generation.ranks
+        has_rank = x in generation.ranks
 
         def full(kind: int) -> bool:
             return all(entry.position.get(y, 0) >= 2 * step + kind for y in generation.ranks)
 
         newest = state.ledger[state.known]
         known = not process.fenced and x in newest.generation.members
-        if playing and state.budget["zombie"] and state.up and known:
-            yield go(f"SUSPECT {name}: fenced, lives on", lambda s: self.suspect(s, x), True)
-        if newest.generation.planned and not newest.told and state.up:
+        if has_rank and state.budget["zombie"] and state.up and known:
+            yield go(f"SUSPECT {name}: fenced but alive", lambda s: self.suspect(s, x), True)
+        if newest.generation.planned and not newest.announced and state.up:
             base = generation.number == state.known - 1
             if base and machine._plan is None and phase in (P.RUN, P.GATE) and x in newest.generation.members:
                 plan = PlanAnnounced(generation=newest.generation)
                 if phase is P.RUN or world.fine:
-                    yield go(f"{name} hears of planned g{state.known}", lambda s: self.take(s, x, plan))
+                    yield go(f"{name} receives planned g{state.known}", lambda s: self.take(s, x, plan))
         plan = machine._plan
         if (
             plan is not None
@@ -109,7 +109,7 @@ class Model(Controller):
             and phase in (P.RUN, P.GATE)
         ):
             due = PlanDue(number=plan.number, step=None)
-            yield go(f"{name} hears that g{plan.number} is due", lambda s: self.take(s, x, due))
+            yield go(f"{name} learns that g{plan.number} is due", lambda s: self.take(s, x, due))
         if phase is P.RUN and step < world.steps:
             if process.stage == "compute":
                 yield go(f"{name} contributes gradients of step {step}", lambda s: self.send(s, x))
@@ -117,7 +117,7 @@ class Model(Controller):
                 yield go(f"{name} has complete gradients of step {step}", lambda s: self.complete(s, x))
         if phase is P.GATE and full(2):
             yield go(
-                f"{name} sees the gate of step {step} pass in g{generation.number}",
+                f"{name} passes the barrier of step {step} in g{generation.number}",
                 lambda s: self.pass_gate(s, x),
             )
         if phase in MASKED and process.stage == "passed":
@@ -125,7 +125,7 @@ class Model(Controller):
         if phase in MASKED and process.stage == "applied":
             yield go(f"{name} ends its block", lambda s: self.end_block(s, x))
         if phase is P.VOTE and len(entry.votes) == len(generation.members):
-            yield go(f"{name} learns the verdict of g{generation.number}", lambda s: self.learn(s, x))
+            yield go(f"{name} learns the recovery plan of g{generation.number}", lambda s: self.learn(s, x))
         if phase is P.RECEIVE:
             yield from self.copy_moves(state, x, entry, go)
         if phase in (P.GATE, P.VOTE, P.RECEIVE) or (phase is P.RUN and process.stage == "sent"):
@@ -133,10 +133,10 @@ class Model(Controller):
             if cause and world.fine:
                 yield go(f"{name} sees a failure", lambda s: self.fail(s, x))
             elif not cause and state.budget["flaky"]:
-                yield go(f"{name} sees a failure though nobody died", lambda s: self.fail(s, x, 1), True)
+                yield go(f"{name} sees a spurious failure", lambda s: self.fail(s, x, 1), True)
 
     def deferred(self, process: Process) -> bool:
-        """A masked machine only notes the interrupt; the search need not look at that."""
+        """Return whether an interrupt would only be deferred, so that the search can skip it."""
         unmasked: frozenset[str] = getattr(process.machine, "unmasked", frozenset())
         return process.stage not in unmasked
 
@@ -151,7 +151,7 @@ class Model(Controller):
             ready = (
                 source.alive and source.machine.generation is entry.generation and source.content is not None
             )
-            ready = ready and source.machine.phase in LEARNT and not source.torn
+            ready = ready and source.machine.phase in PLAN_KNOWN and not source.torn
             right = source.shard == process.machine.shard and len(source.content or ()) == decided.target
             if y != x and ready and right:
                 yield go(f"w{x} holds state from w{y}", lambda s, y=y: self.last_byte(s, x, y))

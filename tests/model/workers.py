@@ -1,4 +1,4 @@
-"""What a worker does in one move: its shipped machine takes an event, the model carries out what it answers."""
+"""The workers' moves: pass an event to the production state machine and simulate its actions."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
-from tests.model.invariants import Promises
+from tests.model.invariants import Invariants
 from tests.model.world import Content, Process, State, lineage_of
 
 
-class Workers(Promises):
-    """Workers, votes and copies of one world."""
+class Workers(Invariants):
+    """Adds workers, votes and state transfers to the model."""
 
     def take(self, state: State, x: int, event: WorkerEvent) -> None:
-        """Give the machine an event and carry out what it answers."""
+        """Pass an event to worker `x` and simulate the resulting actions."""
         process = state.process(x)
         for action in process.machine.step(event):
             match action:
@@ -70,7 +70,7 @@ class Workers(Promises):
             entry.gates[step] = max(entry.gates.get(step, 0), value)
 
     def begin(self, state: State, x: int) -> None:
-        """The start of a step: in a coarse world nobody can see the time before the contribution."""
+        """Start a step. In a coarse world the compute phase is unobservable, so it is skipped."""
         process = state.process(x)
         if not process.alive or process.machine.phase is not P.RUN:
             return
@@ -84,9 +84,9 @@ class Workers(Promises):
 
     def interrupt(self, state: State, x: int, number: int) -> None:
         process = state.process(x)
-        if process.machine.phase in MASKED:  # only a machine without its rule comes here
+        if process.machine.phase in MASKED:  # only mutants reach this
             begun = process.stage == "applied"
-            process.machine.turn_round(begun)  # type: ignore[attr-defined]
+            process.machine.abort_update(begun)  # type: ignore[attr-defined]
             if begun:
                 process.content, process.torn, process.destroyed = None, False, True
             elif process.machine.loud:  # type: ignore[attr-defined]
@@ -96,14 +96,14 @@ class Workers(Promises):
             self.take(state, x, SafePointReached())
 
     def connect(self, state: State, x: int, generation: Generation) -> None:
-        """Connect and vote at once: what a member holds does not change in between."""
+        """Connect and vote in one move, since a member's state cannot change in between."""
         process = state.process(x)
         process.machine.shard = self.world.shards[generation.rank_of(x) or 0]
         process.machine.checkpoint = self.newest_checkpoint(state)
         process.stage = ""
         base = state.ledger[generation.number - 1].generation if generation.number else None
         if generation.planned and base is not None and x in base.members:
-            state.entry(generation.number).told = True  # it reports "in p", and all are told
+            state.entry(generation.number).announced = True  # its progress report triggers the announcement
         self.take(state, x, Connected(generation=generation.number))
         if generation.fresh:
             process.content, process.shard = (), process.machine.shard
@@ -155,8 +155,13 @@ class Workers(Promises):
         assert process.machine.generation is not None
         entry = state.ledger[process.machine.generation.number]
         decided = self.decide(tuple(entry.votes.values()))
-        playing = x in entry.generation.ranks
-        if decided.target is not None and playing and not process.fenced and decided.target < state.published:
+        has_rank = x in entry.generation.ranks
+        if (
+            decided.target is not None
+            and has_rank
+            and not process.fenced
+            and decided.target < state.published
+        ):
             live = max((len(c) for c in self.live_contents(state, entry)), default=-1)
             if not self.rules.announce or live >= state.published:
                 state.bad = f"the job went back from step {state.published} to {decided.target}, silently"
@@ -175,7 +180,7 @@ class Workers(Promises):
         return f"{decided.courses[x]}@{decided.target}"
 
     def apply_late(self, state: State, x: int) -> None:
-        """The update that went on while its worker voted as if there were none."""
+        """Apply an update that continued after its worker had voted without counting it."""
         process = state.process(x)
         if process.content is not None:
             process.content = (*process.content, process.late)
@@ -184,16 +189,16 @@ class Workers(Promises):
     # ---- checkpoints ----------------------------------------------------------------------------
 
     def save(self, state: State, process: Process) -> None:
-        """A worker, fenced or not, saves its shard at the block's end of the world's checkpoint step."""
+        """Save the worker's shard, even if it is fenced, at the end of the world's checkpoint step."""
         if process.content is None or len(process.content) != self.world.checkpoint:
             return
         kept = state.saved
-        if not self.rules.cktag:  # one file for each shard and step, whoever writes it last
+        if not self.rules.cktag:  # one file per shard and step; the last writer wins
             kept = frozenset(shard for shard in kept if shard[0] != process.shard)
         state.saved = kept | {(process.shard, process.content)}
 
     def complete_contents(self, state: State) -> list[dict[str, Content]]:
-        """What each shard would load, for every checkpoint that looks complete; the newest comes last."""
+        """Return the contents by shard of every checkpoint that looks complete, newest last."""
         shards = set(self.world.shards)
         if not self.rules.cktag:
             mixed = dict(state.saved)
@@ -205,14 +210,14 @@ class Workers(Promises):
         return [dict.fromkeys(shards, content) for content in whole]
 
     def newest_checkpoint(self, state: State) -> Checkpoint | None:
-        """What the voter can see of it: the step, and the tag of the first shard's file."""
+        """Return the checkpoint as a voter sees it: the step and the tag of the first shard's file."""
         if not (contents := self.complete_contents(state)):
             return None
         lineage = lineage_of(contents[-1][self.world.shards[0]])
         return Checkpoint(step=lineage.step, lineage=lineage.digest)
 
     def load(self, state: State, x: int) -> None:
-        """The checkpoint that the verdict names; without one a rollback goes to the script's start."""
+        """Load the checkpoint named in the recovery plan, or restart from step 0 if there is none."""
         process = state.process(x)
         assert process.machine.verdict is not None
         named = process.machine.verdict.checkpoint
@@ -239,8 +244,8 @@ class Workers(Promises):
         self.take(state, x, CopyCompleted())
         self.begin(state, x)
 
-    def lending(self, state: State, plan: Generation, x: int) -> int | None:
-        """The source of target `x`, while its state stands still."""
+    def migration_source(self, state: State, plan: Generation, x: int) -> int | None:
+        """Return the migration source of target `x`, if its state is not being updated."""
         for donor, rank in plan.donors.items():
             source = state.processes[donor]
             still = source.alive and source.machine.phase not in MASKED and not source.torn
@@ -249,7 +254,7 @@ class Workers(Promises):
         return None
 
     def adopt(self, state: State, x: int, y: int) -> None:
-        """Copied ahead and, after the source's gate, brought forward by its gradients: what the source holds."""
+        """Give `x` the state of `y`, as a pre-copy followed by the source's gradients would."""
         process, source = state.process(x), state.processes[y]
         process.content, process.shard, process.torn = source.content, source.shard, False
         process.machine.shard = source.shard

@@ -1,6 +1,6 @@
-"""One state of the explored world: shipped WorkerMachines, the ledger, what is durable, budgets.
+"""The model's state: worker state machines, the ledger, checkpoints and fault budgets.
 
-States are copied on write: a successor shares what it does not change.
+States are copy-on-write, so a successor shares everything that it does not change.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from keepstep.core.types import Attempt, Generation, Lineage, Vote
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 
-LEARNT = (WorkerPhase.RUN, WorkerPhase.GATE, WorkerPhase.DONOR)
-GONE_ON = (*LEARNT, WorkerPhase.UPDATE)
+PLAN_KNOWN = (WorkerPhase.RUN, WorkerPhase.GATE, WorkerPhase.DONOR)
+RESUMED = (*PLAN_KNOWN, WorkerPhase.UPDATE)
 Content = tuple[int, ...]  # generations whose gradients were applied, one per step
 
 
 @dataclass(frozen=True, kw_only=True)
 class World:
-    """Bounds: ranks with their shards, spares, steps, and how many faults of each kind.
+    """The bounds of a search: the shard of each rank, spares, steps, and a budget for each kind of fault.
 
-    `checkpoint`: the step at which every worker saves its shard (0: never).
+    `checkpoint` is the step at which every worker saves its shard (0 for never).
 
-    `fine`: every phase of a step is a move of its own. Otherwise those moves are fused that nobody
-    else can tell apart because interrupts are masked there.
+    If `fine`, every phase of a step is a separate move. Otherwise phases are merged where interrupts are
+    masked, since no other process can distinguish them.
     """
 
     shards: str
@@ -41,7 +41,7 @@ class World:
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:
-    """Rules outside of the machine and the verdict (protocol.md); a hole switches one off."""
+    """Protocol rules outside the worker and the recovery planner. A mutant disables one."""
 
     complaint: bool = True
     retell: bool = True
@@ -56,7 +56,7 @@ class Rules:
 
 @dataclass
 class Process:
-    """A worker: its machine, and the truth about what it holds."""
+    """A worker: its state machine, and the state that it really holds."""
 
     machine: WorkerMachine
     alive: bool = True
@@ -66,7 +66,7 @@ class Process:
     torn: bool = False
     gradients: int = -1  # generation of the complete gradients that it really holds
     stage: str = ""  # within RUN: "compute" or "sent"; within UPDATE and ROLL: "passed", "applied"
-    late: int = -1  # generation of the gradients of an update that goes on behind its machine's back
+    late: int = -1  # generation of the gradients of an update that the state machine is unaware of
     destroyed: bool = False  # the protocol itself, not a fault, destroyed its state
 
     def copy(self) -> Process:
@@ -107,10 +107,10 @@ class Process:
 
 @dataclass
 class Entry:
-    """One generation of the ledger, and what its members share."""
+    """One generation in the ledger, and the collective state of its members."""
 
     generation: Generation
-    told: bool = True
+    announced: bool = True
     retired: bool = False
     position: dict[int, int] = field(default_factory=dict)  # worker -> 2 * step + (1 sent, 2 gate)
     gates: dict[int, int] = field(default_factory=dict)  # step -> largest pending value
@@ -119,7 +119,7 @@ class Entry:
     def copy(self) -> Entry:
         return Entry(
             self.generation,
-            self.told,
+            self.announced,
             self.retired,
             dict(self.position),
             dict(self.gates),
@@ -128,8 +128,8 @@ class Entry:
 
     def key(self, over: bool) -> tuple:
         g = self.generation
-        head = (g.number, g.ranks, tuple(sorted(g.donors.items())), g.planned, self.told, self.retired)
-        if over:  # nobody can look at what its members shared any more
+        head = (g.number, g.ranks, tuple(sorted(g.donors.items())), g.planned, self.announced, self.retired)
+        if over:  # no member can observe the collective state any more
             return head
         votes = tuple(
             (
@@ -146,7 +146,7 @@ class Entry:
 
 
 class State:
-    """A node of the search; `bad` tells of a broken promise."""
+    """A node of the search. `bad` describes a violation found during a move."""
 
     def __init__(self) -> None:
         self.processes: list[Process] = []
@@ -167,21 +167,21 @@ class State:
         return other
 
     def process(self, x: int) -> Process:
-        """Process x, for changing it."""
+        """Return a writable copy of process `x`."""
         if ("p", x) not in self._own:
             self._own.add(("p", x))
             self.processes[x] = self.processes[x].copy()
         return self.processes[x]
 
     def entry(self, i: int) -> Entry:
-        """Generation i, for changing what belongs to it."""
+        """Return a writable copy of ledger entry `i`."""
         if ("e", i) not in self._own:
             self._own.add(("e", i))
             self.ledger[i] = self.ledger[i].copy()
         return self.ledger[i]
 
     def inside(self, i: int) -> bool:
-        """Whether a living member has not gone beyond generation i yet."""
+        """Return whether a live member has not yet moved past generation `i`."""
         for x in self.ledger[i].generation.members:
             process = self.processes[x]
             if process.alive and (
@@ -212,7 +212,7 @@ _LINEAGES: dict[Content, Lineage] = {(): Lineage()}
 
 
 def lineage_of(content: Content) -> Lineage:
-    """The lineage that a state of this content must claim."""
+    """Return the lineage that a state with this content must claim."""
     if content not in _LINEAGES:
         before = lineage_of(content[:-1])
         _LINEAGES[content] = before.extend(Attempt(content[-1], len(content) - 1))

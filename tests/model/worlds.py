@@ -1,4 +1,4 @@
-"""The bounded worlds: those that every run explores, the larger ones, and one for each hole."""
+"""The worlds to check (quick and full), and mutants, which show that each protocol rule is necessary."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ QUICK = {
     ),
     "a zombie": World(shards="aa", spares=2, steps=1, zombie=1, fine=True),
     "three replicas, two crashes": World(shards="aaa", spares=2, steps=1, crash=2),
-    "two shards without twins": World(shards="ab", spares=2, steps=1, crash=1, flaky=1, fine=True),
+    "two shards without replicas": World(shards="ab", spares=2, steps=1, crash=1, flaky=1, fine=True),
     "two by two, two steps": World(shards="abab", spares=1, steps=2, crash=1),
     "controller crash": World(shards="aa", spares=2, steps=1, crash=1, controller=1),
-    "planned move, a crash": World(shards="aa", spares=3, steps=1, crash=1, plan=1),
-    "planned move of a shard": World(shards="ab", spares=1, steps=2, plan=1),
-    "planned move, a spurious failure": World(shards="aa", spares=2, steps=1, flaky=1, plan=1),
+    "migration, a crash": World(shards="aa", spares=3, steps=1, crash=1, plan=1),
+    "migration of a shard": World(shards="ab", spares=1, steps=2, plan=1),
+    "migration, a spurious failure": World(shards="aa", spares=2, steps=1, flaky=1, plan=1),
 }
 FULL = {
     "two shards, a checkpoint": World(shards="ab", spares=3, steps=2, crash=2, checkpoint=1),
@@ -35,44 +35,42 @@ FULL = {
     "checkpoints, two crashes, a zombie": World(
         shards="ab", spares=4, steps=2, crash=2, zombie=1, checkpoint=1
     ),
-    "checkpoints, planned move, a crash": World(
-        shards="ab", spares=3, steps=2, crash=1, plan=1, checkpoint=1
-    ),
+    "checkpoints, migration, a crash": World(shards="ab", spares=3, steps=2, crash=1, plan=1, checkpoint=1),
     "a zombie and a spurious failure": World(shards="aa", spares=2, steps=1, zombie=1, flaky=1, fine=True),
     "controller crash, a zombie": World(shards="aa", spares=3, steps=2, crash=1, zombie=1, controller=1),
     "uneven shards, two crashes": World(shards="aba", spares=2, steps=2, crash=2),
     "two by two, two crashes": World(shards="abab", spares=2, steps=1, crash=2),
-    "planned move, a crash, every phase": World(shards="aa", spares=3, steps=2, crash=1, plan=1, fine=True),
-    "planned move, a crash and a spurious failure": World(
+    "migration, a crash, every phase": World(shards="aa", spares=3, steps=2, crash=1, plan=1, fine=True),
+    "migration, a crash and a spurious failure": World(
         shards="aa", spares=3, steps=1, crash=1, flaky=1, plan=1
     ),
-    "planned move of an uneven shard": World(shards="abb", spares=2, steps=2, crash=1, plan=1),
-    "planned move, controller crash": World(shards="aa", spares=3, steps=2, crash=1, controller=1, plan=1),
+    "migration of an uneven shard": World(shards="abb", spares=2, steps=2, crash=1, plan=1),
+    "migration, controller crash": World(shards="aa", spares=3, steps=2, crash=1, controller=1, plan=1),
 }
 
 
-# ---- workers and verdicts with one rule switched off --------------------------------------------
+# ---- workers and recovery planners with one rule disabled ----
 
 
 class WithoutMask(WorkerMachine):
-    """An interrupt turns it round in the middle of its update."""
+    """Can be interrupted in the middle of its update."""
 
     unmasked = frozenset({"passed", "applied"})
     loud = False
 
-    def turn_round(self, begun: bool) -> None:
+    def abort_update(self, begun: bool) -> None:
         self.phase = WorkerPhase.WAIT
         if begun:
             self.has_state, self.attempt = False, None
 
 
 class WithoutQuiet(WorkerMachine):
-    """It votes as soon as it is interrupted, though the update that the gate released goes on."""
+    """Votes as soon as it is interrupted, while the update that the commit barrier released continues."""
 
     unmasked = frozenset({"passed"})
     loud = True
 
-    def turn_round(self, begun: bool) -> None:
+    def abort_update(self, begun: bool) -> None:
         self.phase = WorkerPhase.WAIT
 
 
@@ -87,7 +85,7 @@ class WithoutKeep(WorkerMachine):
 
 
 class WithoutByWorker(WorkerMachine):
-    """A finished copy counts for nothing until the first own commit."""
+    """Does not count a completed transfer as state until its own first commit."""
 
     extra = False
 
@@ -108,14 +106,14 @@ class WithoutByWorker(WorkerMachine):
 
 
 class WithoutStable(WorkerMachine):
-    """Publishes a step as soon as itself has it."""
+    """Publishes a step as soon as it has committed it locally."""
 
     def step(self, event: Any) -> Any:
         return [Publish(step=a.step + 1) if isinstance(a, Publish) else a for a in super().step(event)]
 
 
 class WithoutLastByte(WorkerMachine):
-    """A copy counts as state from its first byte on."""
+    """Counts a transfer as state from its first byte."""
 
     def step(self, event: Any) -> Any:
         actions = super().step(event)
@@ -126,7 +124,7 @@ class WithoutLastByte(WorkerMachine):
 
 
 def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
-    """The target is simply the newest step; if a shard cannot reach it, all roll back."""
+    """Always target the newest step, and roll back if a shard cannot reach it."""
     steps = [vote.step for vote in votes if vote.step is not None and vote.held_shard == vote.shard]
     decided = verdict(votes)
     if steps and decided.target is not None and decided.target < max(steps):
@@ -138,7 +136,7 @@ def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
 
 
 def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
-    """Every state of the right step counts, whatever its lineage."""
+    """Accept any state of the target step, regardless of its lineage."""
     decided = verdict(votes)
     if decided.target is None:
         return decided
@@ -152,100 +150,100 @@ def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
             course = Course.ROLL
         courses[vote.worker] = course
     return RecoveryPlan(
-        target=step, lineage=decided.lineage, courses=courses, checkpoint=None, reason="whatever its lineage"
+        target=step, lineage=decided.lineage, courses=courses, checkpoint=None, reason="lineage ignored"
     )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hole:
-    """A rule switched off, the smallest world that needs it, and what then breaks."""
+class Mutant:
+    """A disabled rule, the smallest world that needs it, and the expected violation."""
 
     world: World
-    finding: str
+    expected: str
     options: dict[str, Any] = field(default_factory=dict)
 
 
-HOLES = {
-    "mask": Hole(
+MUTANTS = {
+    "mask": Mutant(
         world=World(shards="aa", spares=2, steps=1, crash=1, fine=True),
-        finding="the protocol itself destroyed a live copy",
+        expected="the protocol itself destroyed a live copy",
         options={"machine": WithoutMask},
     ),
-    "quiet": Hole(
+    "quiet": Mutant(
         world=World(shards="aa", spares=1, steps=1, flaky=1, fine=True),
-        finding="but holds (0,)",
+        expected="but holds (0,)",
         options={"machine": WithoutQuiet},
     ),
-    "keep": Hole(
+    "keep": Mutant(
         world=World(shards="ab", spares=1, steps=1, flaky=1, fine=True),
-        finding="a rollback although every shard had a live copy",
+        expected="a rollback although every shard had a live copy",
         options={"machine": WithoutKeep},
     ),
-    "byworker": Hole(
+    "byworker": Mutant(
         world=World(shards="aa", spares=3, steps=1, crash=2),
-        finding="a rollback although every shard had a live copy",
+        expected="a rollback although every shard had a live copy",
         options={"machine": WithoutByWorker},
     ),
-    "last byte": Hole(
+    "last byte": Mutant(
         world=World(shards="aa", spares=2, steps=1, crash=1),
-        finding="claims a state that it does not hold whole",
+        expected="claims a state that it holds only in part",
         options={"machine": WithoutLastByte},
     ),
-    "complaint": Hole(
+    "complaint": Mutant(
         world=World(shards="aa", spares=1, steps=1, flaky=1),
-        finding="training does not resume",
+        expected="training does not resume",
         options={"rules": Rules(complaint=False)},
     ),
-    "retell": Hole(
+    "retell": Mutant(
         world=World(shards="aa", spares=1, steps=1, crash=1, controller=1),
-        finding="training does not resume",
+        expected="training does not resume",
         options={"rules": Rules(retell=False)},
     ),
-    "durable": Hole(
+    "durable": Mutant(
         world=World(shards="aa", spares=3, steps=1, crash=2, controller=1),
-        finding="two maps with one generation number",
+        expected="two rank maps with one generation number",
         options={"rules": Rules(durable=False)},
     ),
-    "stable and announce": Hole(
+    "stable and announce": Mutant(
         world=World(shards="aa", spares=2, steps=1, crash=1),
-        finding="went back from step 1 to 0, silently",
+        expected="went back from step 1 to 0, silently",
         options={"machine": WithoutStable, "rules": Rules(announce=False)},
     ),
-    "fence and tag": Hole(
+    "fence and tag": Mutant(
         world=World(shards="aa", spares=3, steps=1, crash=1, zombie=1, controller=1),
-        finding="replicas diverged",
+        expected="replicas diverged",
         options={"rules": Rules(fence=False), "decide": without_tag},
     ),
-    "cktag": Hole(
+    "cktag": Mutant(
         world=World(shards="ab", spares=3, steps=2, crash=2, checkpoint=1),
-        finding="but holds",
+        expected="but holds",
         options={"rules": Rules(cktag=False)},
     ),
-    "cknamed": Hole(
+    "cknamed": Mutant(
         world=World(shards="ab", spares=3, steps=2, crash=1, zombie=1, checkpoint=1),
-        finding="but holds",
+        expected="but holds",
         options={"rules": Rules(cknamed=False)},
     ),
-    "donor": Hole(
+    "donor": Mutant(
         world=World(shards="ab", spares=1, steps=2, plan=1),
-        finding="the protocol itself destroyed a live copy",
+        expected="the protocol itself destroyed a live copy",
         options={"rules": Rules(donor=False)},
     ),
-    "pending": Hole(
+    "pending": Mutant(
         world=World(shards="aa", spares=2, steps=1, flaky=1, plan=1),
-        finding="training does not resume",
+        expected="training does not resume",
         options={"rules": Rules(pending=False)},
     ),
-    "announce": Hole(
+    "announce": Mutant(
         world=World(shards="aa", spares=3, steps=2, crash=2, plan=1),
-        finding="silently",
+        expected="silently",
         options={"rules": Rules(announce=False)},
     ),
-    "fallback": Hole(
+    "fallback": Mutant(
         world=World(shards="abb", spares=2, steps=2, crash=1, plan=1),
-        finding="a rollback although every shard had a live copy",
+        expected="a rollback although every shard had a live copy",
         options={"decide": without_fallback},
     ),
 }
-# Searched with --full only: the tests go their known way again (tests/model/ways).
-LONG_HOLES = frozenset({"announce", "cknamed", "fallback", "fence and tag"})
+# Searched only with --full. The tests replay their saved counterexamples (tests/model/traces).
+SLOW_MUTANTS = frozenset({"announce", "cknamed", "fallback", "fence and tag"})

@@ -1,7 +1,7 @@
-"""Forks the `keepstep` commands that tests start: most of a command's time goes into its imports, and they are hundreds.
+"""A prefork server for `keepstep` commands. Tests start hundreds, and imports dominate their run time.
 
-`python -m tests.prefork.commands SOCKET` is the process with everything imported. `Handed` is what tests start commands
-with instead of subprocess.Popen. What starts neither `python -m keepstep ...` nor a script WITH_TORCH goes its usual way.
+`python -m tests.prefork.commands SOCKET` runs the server. `PreforkPopen` replaces subprocess.Popen, and sends
+it `python -m keepstep ...` commands. Scripts marked WITH_TORCH are forked too. Anything else starts normally.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from typing import Any
 from keepstep.cli.main import COMMANDS, command_of
 from tests.prefork.forking import fork_commands
 
-USED_LATE = ("uvicorn.protocols.http.h11_impl", "uvicorn.lifespan.off", "keepstep.controller.api.server")
-# In the environment of a script that is to be forked from a process with torch.
+LAZY_IMPORTS = ("uvicorn.protocols.http.h11_impl", "uvicorn.lifespan.off", "keepstep.controller.api.server")
+# Add this to a script's environment to fork it from a process that has imported torch.
 WITH_TORCH = {"TEST_WITH_TORCH": "1"}
 
 
@@ -33,73 +33,73 @@ def main(path: str) -> None:
             importlib.import_module(module.name)
     for name in COMMANDS:
         command_of(name)
-    for name in USED_LATE:
+    for name in LAZY_IMPORTS:
         importlib.import_module(name)
     assert "torch" not in sys.modules
     fork_commands(path)
 
 
-# ---- what tests start commands with -------------------------------------------------------------------
+# ---- client ----
 
 
-def at_start(environment: Mapping[str, str]) -> dict[str, str]:
-    """What a process looks at once, when it starts: one that is forked cannot be given another value."""
+def startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are read only at process start, and so cannot change in a fork."""
     return {name: value for name, value in environment.items() if name.startswith(("LD_", "PYTHON"))}
 
 
 PIPES = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")  # as _execute_child calls them
 
 
-class Handed(subprocess.Popen):
-    """A Popen whose process another one has forked, which tells how it ends."""
+class PreforkPopen(subprocess.Popen):
+    """A Popen whose process is forked by a prefork server, which also reports its exit status."""
 
-    path = with_torch = ""  # of the sockets
-    _teller: socket.socket | None = None
+    path = with_torch = ""  # socket paths
+    _monitor: socket.socket | None = None
 
     def _execute_child(self, args: Any, *rest: Any) -> None:
         _, *names = inspect.signature(super()._execute_child).parameters  # type: ignore[misc]
-        told = dict(zip(names, rest, strict=True))
-        environment = dict(os.environ if told["env"] is None else told["env"])
-        path = self._who_forks(args, environment)
-        if not path or at_start(environment) != at_start(os.environ):
+        arguments = dict(zip(names, rest, strict=True))
+        environment = dict(os.environ if arguments["env"] is None else arguments["env"])
+        path = self._server_for(args, environment)
+        if not path or startup_variables(environment) != startup_variables(os.environ):
             super()._execute_child(args, *rest)  # type: ignore[misc]
             return
-        order = {
+        request = {
             "command": [os.fspath(word) for word in args],
             "environment": environment,
-            "directory": os.fspath(told["cwd"] or os.getcwd()),
-            "session": told["start_new_session"],
+            "directory": os.fspath(arguments["cwd"] or os.getcwd()),
+            "session": arguments["start_new_session"],
         }
-        output = [told["p2cread"], told["c2pwrite"], told["errwrite"]]
-        self._teller = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._teller.connect(path)
+        output = [arguments["p2cread"], arguments["c2pwrite"], arguments["errwrite"]]
+        self._monitor = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._monitor.connect(path)
         descriptors = [number if given == -1 else given for number, given in enumerate(output)]
-        socket.send_fds(self._teller, [json.dumps(order).encode()], descriptors)
-        self.pid = int(self._teller.recv(64))
+        socket.send_fds(self._monitor, [json.dumps(request).encode()], descriptors)
+        self.pid = int(self._monitor.recv(64))
         self._child_created = True
-        self._close_pipe_fds(*(told[name] for name in PIPES))  # type: ignore[attr-defined]
+        self._close_pipe_fds(*(arguments[name] for name in PIPES))  # type: ignore[attr-defined]
 
-    def _who_forks(self, command: Sequence[Any], environment: Mapping[str, str]) -> str:
+    def _server_for(self, command: Sequence[Any], environment: Mapping[str, str]) -> str:
         if command[0] == sys.executable and WITH_TORCH.items() <= environment.items():
             return self.with_torch
         ours = list(command[:3]) == [sys.executable, "-m", "keepstep"] and environment.get("TEST_NURSERY")
         return self.path if ours else ""
 
     def _internal_poll(self, *rest: Any, **more: Any) -> int | None:
-        if self._teller is None:
+        if self._monitor is None:
             return super()._internal_poll(*rest, **more)  # type: ignore[misc]
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.wait(0)
         return self.returncode
 
     def _try_wait(self, flags: int) -> tuple[int, int]:
-        if self._teller is None:
+        if self._monitor is None:
             return super()._try_wait(flags)  # type: ignore[misc]
         try:
-            status = int(self._teller.recv(64, socket.MSG_DONTWAIT if flags else 0))
+            status = int(self._monitor.recv(64, socket.MSG_DONTWAIT if flags else 0))
         except BlockingIOError:
             return 0, 0
-        self._teller.close()
+        self._monitor.close()
         return self.pid, status
 
 

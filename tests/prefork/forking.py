@@ -1,6 +1,6 @@
-"""What a process does that has imported what others need: it forks one for each command that it is handed.
+"""The prefork server loop, which forks one process per requested command.
 
-Each is a process of its own all the same, with its own environment, output, signals and exit status.
+Each process has its own environment, standard streams, signals and exit status.
 """
 
 from __future__ import annotations
@@ -19,68 +19,68 @@ from typing import Any, NoReturn
 from keepstep.trainer import forkserver
 from keepstep.trainer.runtime.forked_exit import keep_inherited, work_and_end
 
-MOST_BYTES = 1 << 20
+MAX_REQUEST_BYTES = 1 << 20
 
 
-def visitors(door: socket.socket) -> Iterator[socket.socket]:
-    """Whoever comes, until all who use this process are gone: its stdin ends then."""
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # whoever waited for the first word reads no other
+def accept_clients(listener: socket.socket) -> Iterator[socket.socket]:
+    """Yield client connections until stdin closes, which happens when the last user has exited."""
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # the parent reads only the "ready" line
     while True:
-        ready, _, _ = select.select([door, sys.stdin.fileno()], [], [])
-        if door not in ready:
+        ready, _, _ = select.select([listener, sys.stdin.fileno()], [], [])
+        if listener not in ready:
             return
-        yield door.accept()[0]
+        yield listener.accept()[0]
 
 
 def fork_commands(path: str) -> NoReturn:
-    """Serve at this socket; in each forked process, be the command."""
+    """Serve requests on the socket at `path`, and run each command in a forked process."""
     gc.collect()
     gc.freeze()
     inherited = keep_inherited()
-    python, *words = _serve(path)
-    work_and_end(lambda: forkserver.run([python, "-u", *words]), inherited)
+    python, *args = _serve(path)
+    work_and_end(lambda: forkserver.run([python, "-u", *args]), inherited)
 
 
 def _serve(path: str) -> list[str]:
-    """Fork twice for each visitor: one stays and tells how the command has ended. Returns in the command's process."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as door:
-        door.bind(path)
-        door.listen(64)
+    """Fork twice per client: a monitor that reports the exit status, and the command. Returns in the latter."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(path)
+        listener.listen(64)
         print("ready", flush=True)
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        for visitor in visitors(door):
+        for client in accept_clients(listener):
             if os.fork() == 0:
                 break
-            visitor.close()
+            client.close()
         else:
             os._exit(0)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    data, descriptors, _, _ = socket.recv_fds(visitor, MOST_BYTES, 3)
-    if not data:  # the visitor was ended before it said anything
+    data, descriptors, _, _ = socket.recv_fds(client, MAX_REQUEST_BYTES, 3)
+    if not data:  # the client exited before sending a request
         os._exit(0)
-    order = json.loads(data)
+    request = json.loads(data)
     pid = os.fork()
     if pid == 0:
-        visitor.close()
-        _become(order, descriptors)
-        return list(order["command"])
+        client.close()
+        _apply_request(request, descriptors)
+        return list(request["command"])
     for descriptor in descriptors:
         os.close(descriptor)
-    with contextlib.suppress(OSError):  # nobody wants to know any more
-        visitor.send(str(pid).encode())
-        visitor.send(str(os.waitpid(pid, 0)[1]).encode())
+    with contextlib.suppress(OSError):  # the client has disconnected
+        client.send(str(pid).encode())
+        client.send(str(os.waitpid(pid, 0)[1]).encode())
     os._exit(0)
 
 
-def _become(order: dict[str, Any], descriptors: list[int]) -> None:
-    if order["session"]:
+def _apply_request(request: dict[str, Any], descriptors: list[int]) -> None:
+    if request["session"]:
         os.setsid()
-    os.chdir(order["directory"])
+    os.chdir(request["directory"])
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
         os.close(descriptor)
     sys.stdin, sys.stdout = os.fdopen(0, closefd=False), os.fdopen(1, "w", closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     os.environ.clear()
-    os.environ.update(order["environment"])
-    forkserver.show_as(order["command"], order["environment"])
+    os.environ.update(request["environment"])
+    forkserver.show_as(request["command"], request["environment"])

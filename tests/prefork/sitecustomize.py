@@ -1,9 +1,11 @@
-"""Every Python that a test starts spends less on looking for garbage, and a job's fork server need not import torch.
+"""Speed up the Python processes that tests start. Tests put this directory on PYTHONPATH.
 
-Importing torch makes a million objects that live to the end. With Python's own setting the collector looks through
-them many times (0.4 s of a worker's 3.3 s of CPU) and once more at exit (0.7 s). Tests put this folder on PYTHONPATH;
-garbage is collected during training as before, only at a coarser grain. The import itself (3 s of CPU) is done once for a
-test session, by nursery.py beside this file; for torchrun's workers and `keepstep doctor`, too.
+Importing torch creates a million long-lived objects. By default the garbage collector scans them many times
+(0.4 s of a worker's 3.3 s of CPU) and again at exit (0.7 s). This module raises the collection threshold and
+skips the scan at exit.
+
+It also redirects fork servers, torchrun workers and `keepstep doctor` probes to the prefork server in
+workers.py, so that torch is imported (3 s of CPU) only once per test session.
 """
 
 from __future__ import annotations
@@ -15,42 +17,42 @@ import sys
 
 THRESHOLD = 10_000
 FORK_SERVER = "keepstep.trainer.forkserver"
-PIECES = "keepstep.trainer.torch_compat"  # what `keepstep doctor` asks
-FORKED_FROM = {FORK_SERVER, "tests.prefork.workers", "tests.prefork.commands"}
+DOCTOR_PROBE = "keepstep.trainer.torch_compat"  # the probe that `keepstep doctor` runs
+FORK_SERVERS = {FORK_SERVER, "tests.prefork.workers", "tests.prefork.commands"}
 
 
-def _leave_it_to_the_nursery(path: str) -> None:
-    """This process is a job's fork server: another one, with everything imported, takes its socket and its work."""
+def _delegate_fork_server(path: str) -> None:
+    """Hand this fork server's socket to the prefork server, and wait until its replacement exits."""
     import socket
 
     number, modules = sys.orig_argv[-2:]
     with (
-        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as nursery,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server,
         open("/proc/self/ns/net") as network,
     ):
-        nursery.connect(path)
-        socket.send_fds(nursery, [modules.encode()], [int(number), network.fileno()])
+        server.connect(path)
+        socket.send_fds(server, [modules.encode()], [int(number), network.fileno()])
         os.close(int(number))
-        nursery.recv(1)  # ends with that process
+        server.recv(1)  # returns when the replacement exits
     os._exit(0)
 
 
-def _stand_for_a_fork(path: str) -> None:
-    """One with everything imported does this process's work, and this one ends alike."""
+def _delegate_script(path: str) -> None:
+    """Run this process's command in the prefork server, and exit with the same status."""
     import json
     import signal
     import socket
 
-    python, *words = sys.orig_argv
-    order = {
-        "command": [python, *(words[1:] if words[0] == "-u" else words)],
+    python, *args = sys.orig_argv
+    request = {
+        "command": [python, *(args[1:] if args[0] == "-u" else args)],
         "environment": dict(os.environ),
         "directory": os.getcwd(),
         "session": False,
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as scripts:
         scripts.connect(path)
-        socket.send_fds(scripts, [json.dumps(order).encode()], [0, 1, 2])
+        socket.send_fds(scripts, [json.dumps(request).encode()], [0, 1, 2])
         pid = int(scripts.recv(64))
         signal.signal(signal.SIGTERM, lambda number, _: os.kill(pid, number))
         code = os.waitstatus_to_exitcode(int(scripts.recv(64)))
@@ -61,15 +63,15 @@ def _stand_for_a_fork(path: str) -> None:
 
 
 gc.set_threshold(THRESHOLD, 10, 10)
-# Forked workers look for the garbage of their script alone.
-if not FORKED_FROM & set(sys.orig_argv):
+# Fork servers freeze their imports themselves, so their workers collect only the script's objects.
+if not FORK_SERVERS & set(sys.orig_argv):
     atexit.register(gc.freeze)
-if nursery := os.environ.get("TEST_NURSERY"):
+if server := os.environ.get("TEST_NURSERY"):
     if FORK_SERVER in sys.orig_argv:
-        _leave_it_to_the_nursery(nursery)
-    elif PIECES in sys.orig_argv or (
+        _delegate_fork_server(server)
+    elif DOCTOR_PROBE in sys.orig_argv or (
         "TORCHELASTIC_RUN_ID" in os.environ
         and "KEEPSTEP_WORKER" not in os.environ
         and sys.orig_argv[1] == "-u"
     ):
-        _stand_for_a_fork(f"{nursery}-scripts")
+        _delegate_script(f"{server}-scripts")

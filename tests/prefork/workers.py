@@ -1,8 +1,8 @@
-"""One process for all jobs of a test session, from which their fork servers are forked: torch is imported once.
+"""A prefork server that imports torch once per test session and forks each job's fork server.
 
-`python -m tests.prefork.workers SOCKET MODULES`. A job's fork server (`keepstep run --preload`) hands its end of the agent's
-socket and its network over as soon as it starts (sitecustomize.py beside this file), and merely waits from then on.
-Single scripts of tests are forked from a copy of this process, at SOCKET + SCRIPTS.
+Run as `python -m tests.prefork.workers SOCKET MODULES`. On start-up, a job's fork server (`keepstep run
+--preload`) passes its agent socket and network namespace here and then only waits (see sitecustomize.py). A
+copy of this process serves standalone test scripts at SOCKET + SCRIPTS.
 """
 
 from __future__ import annotations
@@ -15,40 +15,40 @@ import socket
 import sys
 
 from keepstep.trainer import forkserver
-from tests.prefork.forking import fork_commands, visitors
+from tests.prefork.forking import accept_clients, fork_commands
 from tests.support.namespaces import enter_network
 
 SCRIPTS = "-scripts"
 
 
 def main(path: str, modules: str) -> None:
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a fork server has ended
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as door:
-        door.bind(path)
-        door.listen(64)  # who comes early waits
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the fork servers' exit statuses are not needed
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(path)
+        listener.listen(64)  # early clients queue during the imports
         for name in (*modules.split(","), *forkserver.OWN, "torch.utils.data", "torch.distributed.fsdp"):
             importlib.import_module(name)
         gc.collect()
         gc.freeze()
         if os.fork() == 0:
-            door.close()
+            listener.close()
             fork_commands(path + SCRIPTS)
-        for visitor in visitors(door):
-            wanted, [agent, network], _, _ = socket.recv_fds(visitor, 4096, 2)
+        for client in accept_clients(listener):
+            wanted, [agent, network], _, _ = socket.recv_fds(client, 4096, 2)
             if os.fork() == 0:
-                door.close()
+                listener.close()
                 with open(os.devnull) as nothing:
                     os.dup2(nothing.fileno(), sys.stdin.fileno())
                 enter_network(network)
                 os.close(network)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 os.setsid()
-                # `visitor` stays open until this process ends: by that the one that came knows.
+                # `client` stays open until this process exits, which is how the client detects the exit.
                 forkserver.main(socket.socket(fileno=agent), wanted.decode())
                 return
             os.close(agent)
             os.close(network)
-            visitor.close()
+            client.close()
 
 
 if __name__ == "__main__":

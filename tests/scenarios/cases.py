@@ -1,6 +1,6 @@
-"""The recovery stories, and how their transcripts are made.
+"""Simulated recovery scenarios and their transcripts.
 
-`python -m tests.scenarios.cases --regenerate` writes them all anew; review the diff.
+`python -m tests.scenarios.cases --regenerate` rewrites all transcripts. Review the diff afterwards.
 """
 
 from __future__ import annotations
@@ -47,73 +47,76 @@ def kill(worker: int | None, when: str) -> Cue:
 
 STORIES: dict[str, tuple[str, Story]] = {
     "rank_dies_in_its_step": (
-        "A rank is killed in its step: nobody passed the gate, all start the step again, the spare copies.",
+        "A rank is killed before the commit barrier. All ranks retry the step, and the spare receives "
+        "the state.",
         story(39, DDP3, kill(2, "w1 has committed 3 steps")),
     ),
     "rank_dies_in_its_update": (
-        "The only rank that has passed a gate dies in its update: nobody else knows, the step is done again.",
+        "The only rank past the commit barrier dies during its update, so the step is retried.",
         story(225, DDP3, kill(1, "w1 passes the gate of step 3")),
     ),
     "gate_is_passed_by_some": (
-        "A rank dies when only some have passed the gate: the others roll forward with their own gradients.",
+        "A rank dies after only some ranks passed the commit barrier. The others roll forward with "
+        "their own gradients.",
         story(99, DDP3, kill(2, "w1 passes the gate of step 3")),
     ),
     "rank_zero_dies": (
-        "Rank 0 is a rank like any other.",
+        "Rank 0 dies and is replaced like any other rank.",
         story(133, DDP3, kill(0, "w2 has committed 3 steps")),
     ),
     "rank_dies_in_the_last_gate": (
-        "A rank is killed when all steps are done and the others leave.",
+        "A rank is killed after the last step, while the others are exiting.",
         story(371, DDP3, kill(2, "w2 has committed 5 steps")),
     ),
     "two_ranks_die_at_once": (
-        "Two ranks of different shards die together: one generation, two spares.",
+        "Two ranks of different shards die together. One generation replaces both.",
         story(156, HSDP4, kill(0, "w1 has committed 3 steps"), kill(3, "*** kill w0"), spares=2),
     ),
     "second_rank_dies_during_recovery": (
-        "While the first generation of the incident connects, another rank dies.",
+        "A second rank dies while the incident's first generation is connecting.",
         story(92, DDP3, kill(1, "w0 has committed 3 steps"), kill(2, "controller: generation 1"), spares=2),
     ),
     "spare_dies_while_parked": (
-        "A parked spare dies: it is replaced, no generation is made.",
+        "An idle spare dies and is replaced without a new generation.",
         story(40, DDP3, kill(None, "is parked, hot"), steps=14),
     ),
     "spare_dies_while_copying": (
-        "The replacement dies in the middle of its copy: its half copy counts for nothing.",
+        "The replacement dies during the state transfer, and its partial state is discarded.",
         story(
             116, DDP3, kill(1, "w0 has committed 3 steps"), kill(None, "receives the first byte"), spares=2
         ),
     ),
     "source_dies_while_serving": (
-        "The source of a copy dies: the target has no state, the other twin serves it.",
+        "The source dies during the state transfer, and the other replica serves the state instead.",
         story(260, DDP3, kill(1, "w0 has committed 3 steps"), kill(0, "receives the first byte"), spares=2),
     ),
     "collective_fails_and_nobody_dies": (
-        "A connection breaks though nobody died: the same map is connected anew.",
+        "A connection breaks although no worker died. The same workers reconnect.",
         story(124, DDP3, Cue(line="w0 has committed 3 steps", kind="flaky", worker=1)),
     ),
     "stopped_rank_comes_back_fenced": (
-        "A rank is stopped, fenced and replaced; when it is continued it plays no part any more.",
+        "A rank is stopped, fenced and replaced. When the old worker continues, it has no effect.",
         story(80, DDP3, Cue(line="w0 has committed 3 steps", kind="stop", worker=2)),
     ),
     "healthy_rank_is_suspected": (
-        "A healthy rank is suspected falsely: it is fenced all the same, its old generation commits no more.",
+        "A healthy rank is wrongly suspected and fenced. Its old generation commits no further steps.",
         story(44, DDP3, Cue(line="w0 has committed 3 steps", kind="suspect", worker=1)),
     ),
     "no_live_copy_is_left": (
-        "The only holder of a shard dies: all start the script again, and it is said.",
+        "The only holder of a shard dies. All ranks restart the script, and the rollback is reported.",
         story(24, FSDP2, kill(1, "w0 has committed 3 steps")),
     ),
     "rank_dies_in_setup": (
-        "A rank dies before two steps are published: every rank starts again.",
+        "A rank dies before two steps are published, so all ranks restart.",
         story(294, DDP3, kill(1, "w1 connects as rank 1")),
     ),
     "no_spare_is_left": (
-        "Without any spare the freed slot gets a new worker, and the rank waits for it.",
+        "There is no spare, so a new worker starts in the freed slot and the job waits for it.",
         story(77, DDP3, kill(1, "w0 has committed 3 steps"), spares=0),
     ),
     "controller_crashes_during_recovery": (
-        "The controller crashes right after a death is answered; the next one tells the generation again.",
+        "The controller crashes right after deciding a recovery. Its successor announces the "
+        "generation again.",
         story(
             16,
             DDP3,
@@ -126,11 +129,11 @@ STORIES: dict[str, tuple[str, Story]] = {
         story(312, DDP3, Cue(line="w0 has committed 3 steps", kind="node"), spares=2, nodes=2),
     ),
     "network_of_a_node_is_cut": (
-        "Nobody hears a node any more, and nobody dies: it is given up, and fenced when it comes back.",
+        "A node is partitioned and declared lost, and is fenced when it reconnects.",
         story(41, DDP3, Cue(line="w0 has committed 3 steps", kind="cut"), spares=2, nodes=2),
     ),
     "agent_is_restarted": (
-        "An agent dies and is started again; its workers never notice.",
+        "An agent dies and restarts without affecting its workers.",
         story(
             77,
             DDP3,
@@ -142,7 +145,7 @@ STORIES: dict[str, tuple[str, Story]] = {
         ),
     ),
     "rank_dies_while_its_agent_is_away": (
-        "A rank dies while no agent lives to see it: the agent tells of it when it is back.",
+        "A rank dies while its agent is down. The agent reports the exit after it restarts.",
         story(
             78,
             DDP3,
@@ -158,15 +161,15 @@ STORIES: dict[str, tuple[str, Story]] = {
 
 
 def transcript(name: str) -> str:
-    """The story as text: what it tells, then every line of its trace."""
-    about, told = STORIES[name]
+    """Run a scenario and return its description followed by its trace."""
+    description, scenario = STORIES[name]
     lines: list[str] = []
-    cluster = Cluster(told, trace=lines)
+    cluster = Cluster(scenario, trace=lines)
     end = cluster.run()
-    assert not cluster.cues, f"{name}: nothing happened at {cluster.cues[0].line!r}"
+    assert not cluster.cues, f"{name}: the cue {cluster.cues[0].line!r} never triggered"
     head = [
-        about,
-        f"{told.world_size} ranks (shards {' '.join(told.shards)}), {told.spares} spares, {told.steps} steps.",
+        description,
+        f"{scenario.world_size} ranks (shards {' '.join(scenario.shards)}), {scenario.spares} spares, {scenario.steps} steps.",
         "",
     ]
     return "\n".join([*head, *lines, "", f"exit code {end.exit_code}"]) + "\n"
@@ -174,7 +177,7 @@ def transcript(name: str) -> str:
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.scenarios.cases")
-    parser.add_argument("--regenerate", action="store_true", help="write all transcripts anew")
+    parser.add_argument("--regenerate", action="store_true", help="rewrite all transcripts")
     if not parser.parse_args(argv).regenerate:
         parser.print_help()
         return 2

@@ -1,4 +1,4 @@
-"""Every recovery story goes as its committed transcript says, line by line."""
+"""Compare each recovery scenario with its committed transcript."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from tests.scenarios.cases import FOLDER, STORIES, transcript
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_the_story_goes_as_told(name: str) -> None:
-    told = (FOLDER / f"{name}.txt").read_text(encoding="utf-8")
-    assert transcript(name) == told, (
-        "the story has changed; python -m tests.scenarios.cases --regenerate, then review the diff"
+def test_scenario_matches_its_transcript(name: str) -> None:
+    expected = (FOLDER / f"{name}.txt").read_text(encoding="utf-8")
+    assert transcript(name) == expected, (
+        "the transcript changed: run python -m tests.scenarios.cases --regenerate and review the diff"
     )
 
 
-def test_no_transcript_is_left_without_its_story() -> None:
+def test_transcript_files_match_the_scenario_list() -> None:
     assert {path.stem for path in FOLDER.glob("*.txt")} == set(STORIES)

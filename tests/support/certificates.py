@@ -1,4 +1,4 @@
-"""Certificates for tests, by the openssl command: an authority, and what it signs for a host or an address."""
+"""Test certificates, created with the openssl command."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ unique_subject = no
 [any]
 commonName = supplied
 """
-# Elliptic curves: a key in milliseconds.
+# Elliptic-curve keys take only milliseconds to generate.
 _KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
 class Authority:
-    """One certificate authority in a folder of its own."""
+    """A certificate authority in its own directory."""
 
     def __init__(self, folder: Path, name: str = "test authority") -> None:
         if shutil.which("openssl") is None:
@@ -49,7 +49,7 @@ class Authority:
     def issue(
         self, name: str, hosts: Sequence[str] = ("127.0.0.1", "localhost"), *, expired: bool = False
     ) -> TlsFiles:
-        """A certificate for these hosts (names or addresses), with its key."""
+        """Issue a certificate and key for these host names or addresses."""
         kinds = [
             f"{'IP' if host.replace('.', '').isdigit() or ':' in host else 'DNS'}:{host}" for host in hosts
         ]
@@ -90,8 +90,6 @@ class Authority:
             cert=str(folder / f"{name}.pem"), key=str(folder / f"{name}.key"), ca=str(self.certificate)
         )
 
-    def _openssl(self, *words: str) -> None:
-        done = subprocess.run(
-            ["openssl", *words], cwd=self.folder, capture_output=True, text=True, timeout=60
-        )
+    def _openssl(self, *args: str) -> None:
+        done = subprocess.run(["openssl", *args], cwd=self.folder, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr

@@ -1,7 +1,7 @@
-"""Several nodes on one machine, by the real commands: a controller, agents with a folder and an address each.
+"""A multi-node job on one machine, for tests and benchmarks, built from the real CLI commands.
 
-For tests and benchmarks. A node is killed, stopped and continued as a whole: its agent and everything that it
-started, found by what stands in their environment. It knows nothing of the controller's insides.
+Each node has its own agent, directory and address. Signals go to a whole node: the agent and everything that
+it started, found through their environment. This module uses no controller internals.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from keepstep.tools.local_job import JobFailed, starting
 POLL_S = 0.02
 END_GRACE_S = 20.0
 LAST_LINES = 25
-Ask = Callable[[Address, str], Any]  # how to ask the controller, as `keepstep.client.job.ask` does
+Ask = Callable[[Address, str], Any]  # queries the controller, like `keepstep.client.job.ask`
 
 
 class Process:
-    """One command of the cluster in a session of its own; its output goes to a file."""
+    """A command that runs in its own session and writes its output to a file."""
 
     def __init__(
         self, command: Sequence[str], folder: Path, name: str, environment: Mapping[str, str]
@@ -69,7 +69,7 @@ class Process:
 
 
 class Node:
-    """One node: `address` out of 127.0.0.0/8 (or of its network namespace), a folder, an agent."""
+    """One node: an agent, a directory, and an address in 127.0.0.0/8 or in its network namespace."""
 
     def __init__(
         self, cluster: Cluster, name: str, address: str, slots: int, labels: Mapping[str, str], *, spare: bool
@@ -79,12 +79,12 @@ class Node:
         self.folder = cluster.folder / name
         self.run_dir = self.folder / "run"
         self.reader = ReportReader(self.run_dir)
-        self.prefix: tuple[str, ...] = ()  # what stands before a command: `ip netns exec ...`
+        self.prefix: tuple[str, ...] = ()  # command prefix, such as `ip netns exec ...`
         self._cluster = cluster
         self.agent: Process | None = None
 
     def start(self, *options: str) -> None:
-        """Start the agent (again)."""
+        """Start or restart the agent."""
         labels = ",".join(f"{key}={value}" for key, value in self.labels.items())
         # fmt: off
         command = [
@@ -97,10 +97,12 @@ class Node:
         # fmt: on
         self.agent = Process(command, self.folder, "agent", self._cluster.environment)
 
-    # ---- what can be seen -------------------------------------------------------------------------
+    # ---- inspection ----
 
     def processes(self) -> list[psutil.Process]:
-        """Agent, workers and all that they started; the agent first: it must not live to tell of the others' end."""
+        """Return all processes of the node. The agent is first, so that it dies before it can report the
+        others.
+        """
         found = self._cluster.processes_of(self.name)
         if self.agent is not None and self.agent.exit_code is None:
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -112,27 +114,27 @@ class Node:
         return found
 
     def workers(self) -> dict[int, psutil.Process]:
-        """Worker -> its process, of those that live."""
+        """Return the process of each live worker."""
         found: dict[int, psutil.Process] = {}
         for process in self._cluster.processes_of(self.name):
             with contextlib.suppress(
                 psutil.Error, OSError, KeyError
-            ):  # who is ending has no environment any more
+            ):  # an exiting process has no environment
                 if os.getsid(process.pid) == process.pid:
                     found.setdefault(int(process.environ()["KEEPSTEP_WORKER"]), process)
         return found
 
-    # ---- harm -------------------------------------------------------------------------------------
+    # ---- fault injection ----
 
     def kill(self, processes: Sequence[psutil.Process] | None = None) -> float:
-        """The node is gone: SIGKILL to everything on it at once. Returns the moment (unix time).
+        """Send SIGKILL to all processes of the node, and return the Unix time.
 
-        `processes`: all of it, found ahead.
+        Pass `processes` if they were looked up in advance.
         """
         return self._signal_all(signal.SIGKILL, processes)
 
     def stop(self) -> float:
-        """The node stands still: SIGSTOP to everything on it. Returns the moment (unix time)."""
+        """Send SIGSTOP to all processes of the node, and return the Unix time."""
         return self._signal_all(signal.SIGSTOP)
 
     def go_on(self) -> None:
@@ -147,7 +149,7 @@ class Node:
         return at_s
 
     def end(self) -> None:
-        """For the end of a test: nothing of the node is left."""
+        """Terminate all processes of the node."""
         if self.agent is not None:
             self.go_on()
             if self.agent.exit_code is None:
@@ -159,9 +161,10 @@ class Node:
 
 
 class Cluster:
-    """A job over several nodes; leave the `with` block and nothing of it is left.
+    """A multi-node job. Leaving the `with` block terminates all its processes.
 
-    `controller_prefix`: what stands before the controller's command (a network namespace); `ask`: how to reach it.
+    To run the controller in a network namespace, pass `controller_prefix` for its command and `ask` to query
+    it.
     """
 
     def __init__(
@@ -196,7 +199,7 @@ class Cluster:
         self.controller = self._start(self._command)
         try:
             self.wait_until(lambda: self.run.address() is not None, 60, "the controller's address")
-        except BaseException:  # a signal, for instance: nobody else can end it yet
+        except BaseException:  # such as KeyboardInterrupt; the caller cannot clean up yet
             self.controller.end()
             raise
         found = self.run.address()
@@ -234,7 +237,7 @@ class Cluster:
         prefix: Sequence[str] = (),
         start: bool = True,
     ) -> Node:
-        """A node more. Its address: the next of 127.0.0.0/8 unless one is named."""
+        """Add a node. Its address defaults to the next one in 127.0.0.0/8."""
         own = address or f"127.0.0.{len(self.nodes) + 2}"
         node = self.nodes[name] = Node(self, name, own, slots, labels or {}, spare=spare)
         node.prefix = tuple(prefix)
@@ -242,10 +245,10 @@ class Cluster:
             node.start()
         return node
 
-    # ---- what can be seen -------------------------------------------------------------------------
+    # ---- inspection ----
 
     def processes_of(self, node: str | None) -> list[psutil.Process]:
-        """Workers of a node (None: of all) and what they started, by their environment."""
+        """Return the workers of `node` (of all nodes if None) and their children, found by environment."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
@@ -260,34 +263,34 @@ class Cluster:
         return found
 
     def reports(self) -> Reports:
-        """What all ranks have reported so far, whichever node they were on."""
+        """Return the step reports of all ranks, merged across nodes."""
         for node in self.nodes.values():
             node.reader.poll()
         return merge([node.reader.reports for node in self.nodes.values()])
 
     def step_of(self, rank: int) -> int:
-        """The newest step that a rank has reported; -1: none."""
+        """Return the newest step that a rank has reported, or -1."""
         lines = self.reports().lines.get(rank)
         return lines[-1].step if lines else -1
 
     def status(self) -> dict[str, Any]:
-        """What the controller says of the job."""
+        """Return the controller's job status."""
         found = self.run.address()
         assert found is not None, self.last_output()
         answer: dict[str, Any] = self._ask(found, "/api/status")
         return answer
 
     def node_of_rank(self, rank: int) -> Node:
-        """The node on which a rank is played now."""
+        """Return the node that currently runs `rank`."""
         row = next(row for row in self.status()["workers"] if row["rank"] == rank)
         return self.nodes[row["node"]]
 
     def spares(self) -> list[str]:
-        """The states of the spares, such as "hot"."""
+        """Return the states of the spares, such as "hot"."""
         return [str(row["state"]) for row in self.status()["workers"] if row["rank"] is None]
 
     def ledger(self, kind: str | None = None) -> list[dict[str, Any]]:
-        """Bodies of the ledger's entries of one kind (or all), oldest first."""
+        """Return the bodies of the ledger entries of `kind` (all if None), oldest first."""
         with LedgerReader(self.run.ledger) as ledger:
             return [entry.value() for entry in ledger.entries() if kind is None or entry.kind == kind]
 
@@ -300,7 +303,7 @@ class Cluster:
         return "\n".join(parts)
 
     def last_output(self) -> str:
-        """The last lines of controller and agents."""
+        """Return the last output lines of the controller and agents."""
         sources = [("controller", self.controller)] if hasattr(self, "controller") else []
         sources += [(name, node.agent) for name, node in self.nodes.items() if node.agent is not None]
         parts = [f"--- {name}\n" + "\n".join(one.said.splitlines()[-LAST_LINES:]) for name, one in sources]
@@ -311,7 +314,7 @@ class Cluster:
     def wait_until(
         self, reached: Callable[[], object], timeout_s: float, what: str, poll_s: float = POLL_S
     ) -> None:
-        """Raises JobFailed at the deadline."""
+        """Poll until `reached()` is true. Raises JobFailed on timeout."""
         deadline_s = time.monotonic() + timeout_s
         while not reached():
             if time.monotonic() > deadline_s:
@@ -319,7 +322,7 @@ class Cluster:
             time.sleep(poll_s)
 
     def wait_for_step(self, step: int, timeout_s: float = 90.0) -> None:
-        """Until every rank has reported `step`."""
+        """Wait until every rank has reported `step`."""
 
         def reached() -> bool:
             lines = self.reports().lines
@@ -331,7 +334,7 @@ class Cluster:
         self.wait_until(lambda: self.spares() == list(states), timeout_s, f"spares {states}", poll_s=0.2)
 
     def wait_for_exit(self, timeout_s: float = 120.0) -> int:
-        """The controller's exit code."""
+        """Wait for the controller to exit, and return its exit code."""
         self.wait_until(
             lambda: self.controller.exit_code is not None, timeout_s, "the job to end", poll_s=0.1
         )

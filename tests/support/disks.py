@@ -1,4 +1,4 @@
-"""A real file system that is soon full, for tests of what happens then."""
+"""A tiny real file system, for disk-full tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.needs import lacking
 
 @contextlib.contextmanager
 def tiny_disk(place: Path, size: str) -> Iterator[Path]:
-    """`size`: as tmpfs takes it, "256k". Where mounting is not allowed the test cannot be had (tests/support/needs.py)."""
+    """Mount a tmpfs of `size`, such as "256k". Skip or fail the test if that is not allowed (see needs.py)."""
     place.mkdir()
     mount = shutil.which("mount")
     options = ["-t", "tmpfs", "-o", f"size={size}", "keepstep-test", str(place)]

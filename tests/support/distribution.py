@@ -1,7 +1,7 @@
-"""Which test runs when, and where: the long ones first, and together what shares a job.
+"""Test ordering and pytest-xdist scheduling: long tests first, and tests that share a job together.
 
-A test process (pytest-xdist's) takes one unit after the other. A unit is a class, whose tests share one job; or one
-integration test; or a file of quick tests. The quick ones come last, so that no process ends long before the others.
+The unit of scheduling is a class (whose tests share one job), a single integration test, or a file of quick
+tests. Quick tests run last, so that all processes finish at about the same time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-# What comes first has units of a minute and more. A path that stands nowhere here comes before the quick ones.
+# These have units of a minute or more. Unlisted paths run after FIRST and before QUICK.
 FIRST = (
     "tests/integration/recovery/test_failures.py",
     "tests/chaos",
@@ -28,24 +28,24 @@ QUICK = (
     "tests/scenarios",
     "tests/browser",
 )
-EACH_ALONE = ("tests/unit/wire/test_fuzz.py",)  # quick as they stand, an hour with `make fuzz`
+SPLIT_BY_TEST = ("tests/unit/wire/test_fuzz.py",)  # quick by default, but an hour under `make fuzz`
 
 
-def by_length(items: list[pytest.Item]) -> None:
-    """Sort by the expected length of the unit; tests of one file stay in their order."""
+def sort_longest_first(items: list[pytest.Item]) -> None:
+    """Sort by expected duration, keeping the order within each file."""
     items.sort(key=lambda item: _place(item.nodeid))
 
 
 def unit(nodeid: str) -> str:
-    """The unit that a test belongs to."""
+    """Return the scheduling unit of a test."""
     path, _, name = nodeid.partition("::")
     if "::" in name:
         return f"{path}::{name.partition('::')[0]}"
-    return path if path.startswith(QUICK) and path not in EACH_ALONE else nodeid
+    return path if path.startswith(QUICK) and path not in SPLIT_BY_TEST else nodeid
 
 
 def scheduler(config: Any, log: Any) -> Any:
-    """Hands units out in the order of collection, each to whoever is free."""
+    """Return a scheduler that gives units, in collection order, to whichever process is free."""
     from xdist.scheduler import LoadScopeScheduling
 
     class Units(LoadScopeScheduling):
@@ -53,9 +53,9 @@ def scheduler(config: Any, log: Any) -> Any:
             return unit(nodeid)
 
         def remove_node(self, node: Any) -> str | None:
-            """A process has ended; returns the test in which it died, if it did.
+            """Handle the exit of a process, and return the test in which it crashed, if any.
 
-            xdist would hand out its finished units again. Whoever gets one of those waits for ever.
+            xdist would reschedule its finished units, and a process that received one would hang.
             """
             units = self.assigned_work.pop(node)
             left = [(unit, test) for unit in units.values() for test, done in unit.items() if not done]

@@ -1,4 +1,4 @@
-"""How a thread enters a network namespace that another process made. For tests and benchmarks."""
+"""Enter an existing network namespace. Used by tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ CLONE_NEWNET = 0x40000000
 
 
 def enter_network(descriptor: int) -> None:
-    """Move the calling thread, and no other, into the network namespace that is open there (setns(2)).
+    """Move only the calling thread into the network namespace open at `descriptor` (setns(2)).
 
-    It needs root, but for the namespace that the thread is in already.
+    This requires root, unless the thread is already in that namespace.
     """
     if os.path.samestat(os.fstat(descriptor), os.stat("/proc/thread-self/ns/net")):
         return

@@ -1,6 +1,6 @@
-"""What tests need of their machine: without it they are skipped, aloud, or fail where it was to be there.
+"""Skip tests that lack a system package, or fail them if the package is required.
 
-KEEPSTEP_TEST_NEEDS names the Debian packages that are to be there. `.ci/run` installs them and sets it.
+KEEPSTEP_TEST_NEEDS lists the required Debian packages. `.ci/run` installs them and sets it.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from typing import NoReturn
 import pytest
 
 
-def _promised(package: str) -> bool:
+def _is_required(package: str) -> bool:
     return package in os.environ.get("KEEPSTEP_TEST_NEEDS", "").split()
 
 
 def lacking(package: str, reason: str) -> NoReturn:
-    """End the running test, which cannot do without `package` (or without the right to use it)."""
-    if _promised(package):
+    """Skip or fail the running test because `package` is missing or may not be used."""
+    if _is_required(package):
         pytest.fail(f"{reason}; but KEEPSTEP_TEST_NEEDS names {package}")
     pytest.skip(reason)
 
 
 def needs(package: str, found: object, reason: str) -> pytest.MarkDecorator:
-    """For a test that is skipped unless the package was `found`. Where it was to be there the test runs, and fails."""
-    return pytest.mark.skipif(not found and not _promised(package), reason=reason)
+    """Return a marker that skips the test unless the package was `found` or is required."""
+    return pytest.mark.skipif(not found and not _is_required(package), reason=reason)

@@ -1,6 +1,6 @@
-"""Machines in network namespaces, whose network can be cut: nobody is refused anything, what is sent is lost.
+"""Simulated hosts in network namespaces, with partitions that drop packets silently.
 
-For tests and benchmarks, beside `cluster`. It needs root and the commands `ip` and `bridge` (iproute2).
+Tests and benchmarks use this with `cluster`. It needs root and the `ip` and `bridge` commands (iproute2).
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from tests.support.namespaces import enter_network
 
 SUBNET = "10.231.77"
 CONTROLLER, PORT = "ctl", 29400
-_numbers = itertools.count()  # of the networks of this process
+_numbers = itertools.count()  # numbers this process's networks
 
 
 class NoNetworksError(KeepstepError):
-    """Network namespaces cannot be made here; the text says why."""
+    """Network namespaces cannot be created on this machine."""
 
 
 @dataclass
 class Network:
-    """One bridge in a namespace of its own, and a namespace for each machine on it.
+    """A bridge in its own namespace, and one namespace per attached host.
 
-    What is lost is lost in the bridge, as in a switch: nobody is refused anything, and no sender learns of it.
+    Packets are dropped in the bridge, as in a switch, so senders get no error.
     """
 
     tag: str
     hosts: dict[str, str] = field(default_factory=dict)
 
     def add(self, name: str) -> str:
-        """A machine more. Returns its address."""
+        """Add a host and return its address."""
         number = len(self.hosts) + 1
         address = f"{SUBNET}.{number}"
         space, hub, port = self._space(name), self._space("hub"), f"p-{name}"
@@ -53,15 +53,15 @@ class Network:
         _ip(*f"-n {space} addr add {address}/24 dev eth0".split())
         _ip(*f"-n {space} link set eth0 up".split())
         _ip(*f"-n {space} link set lo up".split())
-        # Everybody knows everybody's address: who cannot answer a question for it can still be sent to.
+        # Use static ARP entries, so that a host that cannot answer ARP requests still receives packets.
         for other, theirs in self.hosts.items():
-            self._introduce(space, theirs)
-            self._introduce(self._space(other), address)
+            self._set_neighbor(space, theirs)
+            self._set_neighbor(self._space(other), address)
         self.hosts[name] = address
         return address
 
     def controller(self) -> dict[str, Any]:
-        """How a `Cluster` starts its controller on a machine of its own, and reaches it there."""
+        """Add a host for the controller, and return the `Cluster` arguments that use it."""
         address = self.add(CONTROLLER)
         return {
             "bind": f"{address}:{PORT}",
@@ -70,11 +70,11 @@ class Network:
         }
 
     def inside(self, name: str) -> tuple[str, ...]:
-        """What stands before a command that is to run there."""
+        """Return the command prefix that runs a command on this host."""
         return ("ip", "netns", "exec", self._space(name))
 
     def ask(self, name: str) -> Ask:
-        """How to ask a controller from that machine: nobody else can reach it."""
+        """Return a function that queries the controller from this host, as it is unreachable from outside."""
 
         def from_there(address: Address, path: str) -> Any:
             with ThreadPoolExecutor(1, initializer=_enter, initargs=(self._space(name),)) as there:
@@ -83,37 +83,37 @@ class Network:
         return from_there
 
     def drop_from(self, name: str) -> None:
-        """What that machine sends to others is lost; it still hears them."""
+        """Drop packets from this host. It can still receive."""
         self._port(name, "learning off locked on")
 
     def drop_to(self, name: str) -> None:
-        """What others send to that machine is lost; they still hear it."""
+        """Drop packets to this host. It can still send."""
         self._port(name, "learning off flood off bcast_flood off mcast_flood off")
 
     def cut(self, name: str) -> None:
-        """Both ways."""
+        """Drop packets in both directions."""
         self._port(name, "learning off locked on flood off bcast_flood off mcast_flood off")
 
     def isolate(self, name: str) -> None:
-        """What that machine sends is lost, unless it is for the controller: as if that had a network of its own."""
+        """Drop packets from this host to all but the controller, as if that had a separate network."""
         for other in self.hosts.keys() - {name, CONTROLLER}:
-            self._introduce(self._space(name), self.hosts[other], _mac(0))
+            self._set_neighbor(self._space(name), self.hosts[other], _mac(0))
 
     def rejoin(self, name: str) -> None:
-        """The end of `isolate`."""
+        """Undo `isolate`."""
         for other in self.hosts.keys() - {name, CONTROLLER}:
-            self._introduce(self._space(name), self.hosts[other])
+            self._set_neighbor(self._space(name), self.hosts[other])
 
     def heal(self, name: str) -> None:
-        """As if nothing had been."""
+        """Undo `cut`, `drop_from` and `drop_to`."""
         self._port(name, "learning on locked off flood on bcast_flood on mcast_flood on")
 
     def _port(self, name: str, settings: str) -> None:
         _bridge(*f"-n {self._space('hub')} link set dev p-{name} {settings}".split())
-        # Where a machine is was learnt from what it sent.
+        # Flush the MAC addresses that the bridge has learned on this port.
         _ip(*f"-n {self._space('hub')} link set dev p-{name} type bridge_slave fdb_flush".split())
 
-    def _introduce(self, space: str, address: str, mac: str = "") -> None:
+    def _set_neighbor(self, space: str, address: str, mac: str = "") -> None:
         mac = mac or _mac(int(address.rpartition(".")[2]))
         _ip(*f"-n {space} neigh replace {address} lladdr {mac} dev eth0 nud permanent".split())
 
@@ -123,20 +123,20 @@ class Network:
 
 @contextlib.contextmanager
 def network() -> Iterator[Network]:
-    """A network of namespaces. Raises NoNetworksError where that is not allowed."""
+    """Create an empty network. Raises NetworkUnavailableError if that is not allowed."""
     if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("bridge") is None:
         raise NoNetworksError("network namespaces need root and the commands `ip` and `bridge` (iproute2)")
     found = Network(f"ks{os.getpid()}-{next(_numbers)}")
     hub = found._space("hub")
     made = subprocess.run(["ip", "netns", "add", hub], capture_output=True, text=True)
     if made.returncode != 0:
-        raise NoNetworksError(f"network namespaces cannot be made here: {made.stderr.strip()}")
+        raise NoNetworksError(f"cannot create a network namespace: {made.stderr.strip()}")
     try:
         bridge = subprocess.run(
             ["ip", "-n", hub, "link", "add", "br0", "type", "bridge"], capture_output=True, text=True
         )
         if bridge.returncode != 0:
-            raise NoNetworksError(f"a bridge cannot be made here: {bridge.stderr.strip()}")
+            raise NoNetworksError(f"cannot create a bridge: {bridge.stderr.strip()}")
         _ip("-n", hub, "link", "set", "br0", "up")
         yield found
     finally:
@@ -145,7 +145,7 @@ def network() -> Iterator[Network]:
 
 
 def _enter(space: str) -> None:
-    """Move the calling thread, and no other, into a namespace."""
+    """Move only the calling thread into a namespace."""
     with open(f"/run/netns/{space}") as there:
         enter_network(there.fileno())
 
@@ -154,15 +154,15 @@ def _mac(number: int) -> str:
     return f"02:00:00:00:00:{number:02x}"
 
 
-def _ip(*words: str) -> None:
-    _tool("ip", *words)
+def _ip(*args: str) -> None:
+    _tool("ip", *args)
 
 
-def _bridge(*words: str) -> None:
-    _tool("bridge", *words)
+def _bridge(*args: str) -> None:
+    _tool("bridge", *args)
 
 
-def _tool(*words: str) -> None:
-    done = subprocess.run(words, capture_output=True, text=True)
+def _tool(*args: str) -> None:
+    done = subprocess.run(args, capture_output=True, text=True)
     if done.returncode != 0:
-        raise JobFailed(f"{' '.join(words)}: {done.stderr.strip()}")
+        raise JobFailed(f"{' '.join(args)}: {done.stderr.strip()}")

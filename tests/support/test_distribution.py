@@ -1,4 +1,4 @@
-"""How the suite itself is spread over processes."""
+"""Tests for the suite's pytest-xdist scheduler."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ CONFTEST = "from tests.support.distribution import scheduler\n\ndef pytest_xdist
 LAST = "import os\n\ndef test_dies():\n    os.kill(os.getpid(), 9)\n\ndef test_behind_it():\n    pass\n"
 
 
-def test_a_process_that_dies_in_its_last_tests_does_not_hold_up_the_rest(tmp_path: Path) -> None:
+def test_crashed_test_process_does_not_hang_the_suite(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     for name in "abc":
         (tmp_path / f"test_{name}.py").write_text("def test_quick():\n    pass\n")

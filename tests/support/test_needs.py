@@ -1,4 +1,4 @@
-"""A test that lacks something is skipped where that may be, and fails where it was to be there."""
+"""Tests for skipping or failing on missing system packages."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from tests.support.disks import tiny_disk
 from tests.support.needs import lacking, needs
 
 
-def test_what_was_to_be_there_is_not_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_package_fails_only_if_required(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_TEST_NEEDS", "iproute2 nftables")
     with pytest.raises(pytest.fail.Exception, match="no `nft` here; but KEEPSTEP_TEST_NEEDS names nftables"):
         lacking("nftables", "no `nft` here")
@@ -19,10 +19,10 @@ def test_what_was_to_be_there_is_not_skipped(monkeypatch: pytest.MonkeyPatch) ->
     assert needs("chromium", "/usr/bin/chromium", "no Chromium").args == (False,)
 
 
-def test_a_disk_that_was_to_be_there_is_not_skipped(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_tiny_disk_fails_only_if_mount_is_required(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", "")  # nothing mounts
     monkeypatch.setenv("KEEPSTEP_TEST_NEEDS", "mount")
-    with pytest.raises(pytest.fail.Exception, match="cannot mount"), tiny_disk(tmp_path / "promised", "64k"):
+    with pytest.raises(pytest.fail.Exception, match="cannot mount"), tiny_disk(tmp_path / "required", "64k"):
         pass
     monkeypatch.delenv("KEEPSTEP_TEST_NEEDS")
     with pytest.raises(pytest.skip.Exception, match="cannot mount"), tiny_disk(tmp_path / "lacking", "64k"):

@@ -1,4 +1,4 @@
-"""The comparison's arithmetic: what counts as recovered, recomputed and identical is the same for every system."""
+"""Tests for the comparison's recovery, recomputation and equality figures."""
 
 import sys
 from pathlib import Path
@@ -14,7 +14,7 @@ SYSTEM = System(name="torchrun", title="torchrun", script="peers_checkpoint.py")
 
 
 def steps(numbers: range, begin_s: float, loss: str = "0x1.0p+1", pid: int = 1) -> list[Step]:
-    """One step a second, of both shards."""
+    """Return one step per second for each of two shards."""
     return [
         Step(pid + shard, number, shard, begin_s + at, begin_s + at + 0.9, loss, 10)
         for at, number in enumerate(numbers)
@@ -22,18 +22,18 @@ def steps(numbers: range, begin_s: float, loss: str = "0x1.0p+1", pid: int = 1) 
     ]
 
 
-def test_a_step_that_was_done_before_is_no_recovery() -> None:
-    # Killed in step 20, begun again from the checkpoint after step 15, 5 s later.
-    outcome = Outcome(steps=steps(range(20), 100) + steps(range(15, 40), 125, pid=11), harmed_s=[120.0])
+def test_recovery_time_includes_recomputed_steps() -> None:
+    # Killed in step 20, and restarted 5 s later from the checkpoint after step 15.
+    outcome = Outcome(steps=steps(range(20), 100) + steps(range(15, 40), 125, pid=11), fault_times_s=[120.0])
     found = peers_figures.result_of(SYSTEM, outcome, steps=40)
-    assert found.recoveries_s == pytest.approx([10.9])  # 5 s, five steps again, and the first new one
+    assert found.recoveries_s == pytest.approx([10.9])  # 5 s, five recomputed steps and one new step
     assert found.recomputed == 5
     assert found.finish_s == pytest.approx(49.9)
     assert found.tokens_per_s == pytest.approx(40 * 2 * 10 / 49.9)
     assert found.goodput(40) == pytest.approx(40 / 49.9)
 
 
-def test_the_last_loss_of_a_step_counts_and_one_bit_makes_a_difference() -> None:
+def test_identical_compares_the_last_loss_of_each_step_bit_for_bit() -> None:
     plain = peers_figures.result_of(SYSTEM, Outcome(steps=steps(range(20), 0)), steps=20)
     again = steps(range(10), 0, loss="0x1.1p+1") + steps(range(20), 30)
     assert peers_figures.identical(peers_figures.result_of(SYSTEM, Outcome(steps=again), steps=20), plain)
@@ -46,7 +46,7 @@ def test_the_plain_script_has_no_changed_line() -> None:
     assert peers_figures.changed_lines(peers_figures.HERE / "peers_keepstep.py") > 0
 
 
-def test_the_best_configuration_counts_of_those_that_bring_a_rank_back() -> None:
+def test_figures_use_the_best_configuration_that_replaces_the_rank() -> None:
     def run(name: str, recovery_s: float, shards: int = 2) -> peers_figures.Result:
         losses = {f"{step}/{shard}": "0x1" for step in range(100) for shard in range(shards)}
         return peers_figures.Result(
@@ -71,14 +71,14 @@ def test_the_best_configuration_counts_of_those_that_bring_a_rank_back() -> None
     assert "torchrun_s" not in found
 
 
-def test_a_run_is_compared_with_the_plain_ones_beside_it() -> None:
-    """The machine grows slower: so do all, and nobody is to blame."""
+def test_run_is_compared_with_the_adjacent_plain_runs() -> None:
+    """A machine that slows down must not count against the systems that run later."""
     names = ("plain", "keepstep", "torchrun", "plain", "torchft", "plain")
     took_s = (10.0, 11.0, 24.0, 12.0, 20.0, 20.0)
     ran = [
         peers_figures.Result(name=name, title=name, finish_s=s, step_s=s, tokens_per_s=1 / s)
         for name, s in zip(names, took_s, strict=True)
     ]
-    peers_figures.look_beside(ran)
+    peers_figures.attach_adjacent_baselines(ran)
     ratios = [peers_figures.to_plain(one, ran[3], "finish_s") for one in ran]
     assert ratios[1:5] == pytest.approx([1.0, 24 / 11, 1.0, 20 / 16])

@@ -1,4 +1,4 @@
-"""Starts the processes that import what others need: for the tests of a session, and for the jobs of a short benchmark."""
+"""Start prefork servers for a test session or a quick benchmark."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import IO
 
 
 def start(*module: str, stdin: int | IO[bytes]) -> subprocess.Popen[bytes]:
-    """It ends when its stdin does, and says `ready` when it has imported everything."""
+    """Start a server. It prints `ready` after its imports, and exits when its stdin closes."""
     return subprocess.Popen(
         [sys.executable, "-m", *module],
         env={**os.environ, "OMP_NUM_THREADS": "1"},  # as an agent sets it for its workers
@@ -24,8 +24,8 @@ def start(*module: str, stdin: int | IO[bytes]) -> subprocess.Popen[bytes]:
 
 
 @contextlib.contextmanager
-def importing(*module: str) -> Iterator[None]:
-    """It runs until the end of the block."""
+def running_server(*module: str) -> Iterator[None]:
+    """Run a server for the duration of the block."""
     with start(*module, stdin=subprocess.PIPE) as process:
         try:
             yield
@@ -34,8 +34,8 @@ def importing(*module: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def shared(folder: Path, *modules: tuple[str, ...]) -> Iterator[None]:
-    """They run for all test processes of a session: whoever comes first starts them, and they end with the last."""
+def shared_servers(folder: Path, *modules: tuple[str, ...]) -> Iterator[None]:
+    """Share servers among all test processes. The first one starts them, and they exit after the last."""
     folder.mkdir(exist_ok=True)
     users = folder / "users"
     with (folder / "lock").open("w") as lock:
@@ -45,13 +45,13 @@ def shared(folder: Path, *modules: tuple[str, ...]) -> Iterator[None]:
             os.mkfifo(users)
         held = os.open(users, os.O_RDWR)
         if first:
-            with users.open("rb") as until_all_have_left:
-                started = [start(*module, stdin=until_all_have_left) for module in modules]
+            with users.open("rb") as fifo:
+                started = [start(*module, stdin=fifo) for module in modules]
             for process in started:
                 assert process.stdout is not None
                 with process.stdout:
                     assert process.stdout.readline() == b"ready\n"
-                process.returncode = 0  # it may outlive this process: nobody here waits for its end
+                process.returncode = 0  # it may outlive this process, so do not wait for it
     try:
         yield
     finally:
