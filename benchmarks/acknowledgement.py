@@ -19,9 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from common import Options, start, table, write_results
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-JOB = Path(__file__).resolve().parent / "acknowledgement_job.py"
+from benchmarks.support.common import Options, start, table, write_results
+
+JOB = Path(__file__).resolve().parent / "workloads" / "acknowledgement_job.py"
 HOSTS = ("127.0.0.2", "127.0.0.3")
 WARM_UP_STEPS = 20
 LIMIT_S = 180.0

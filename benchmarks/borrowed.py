@@ -17,16 +17,17 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from common import Options, start, table, write_results
-from permit import permit_steps
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.permit import permit_steps
 from keepstep.client.job import request
 from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from tests.support.cluster import Cluster
 
-JOB = Path(__file__).resolve().parent / "recovery_job.py"
+JOB = Path(__file__).resolve().parent / "workloads" / "recovery_job.py"
 STEPS, PAUSE_STEP, KILL_STEP = 400, 20, 40
 LIMIT_S = 120.0
 ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_FILL_GRACE": "5"}

@@ -25,15 +25,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from common import Options, start, table, write_results
-from control_agents import Fleet
-from control_core import core_decisions
-from control_readings import SLOTS
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.core_timing import core_decisions
+from benchmarks.support.simulated_agents import Fleet
+from benchmarks.support.simulated_readings import SLOTS
 from keepstep.ledger.rundir import RunDirectory
 
 SEED = 20260901
-AGENTS_SCRIPT = Path(__file__).resolve().parent / "control_agents.py"
+AGENTS_SCRIPT = Path(__file__).resolve().parent / "support" / "simulated_agents.py"
 LOCAL_AGENTS = 20  # agents in the measuring process; enough workers for all incidents
 STEP_S = 1.0
 WAIT_S = 120.0

@@ -13,13 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-from common import Options, start, table, write_results
-from transfer_memory import transfer_host_mb
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.workloads.transfer_memory import transfer_host_mb
 from keepstep.tools.local_job import LaunchedJob
 
 ROOT = Path(__file__).resolve().parents[1]
-JOB = Path(__file__).with_name("cuda_path_job.py")
+JOB = Path(__file__).resolve().parent / "workloads" / "cuda_path_job.py"
 MODELS = (("DDP, 4 BatchNorm layers", "ddp", 2), ("HSDP 2x2, 4 sharded layers", "hsdp", 4))
 COUNTERS = ("host_waits", "host_copies", "synchronizations", "nccl_operations")
 STATE_MIB = 2048

@@ -28,15 +28,16 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from common import Options, start, table, write_results
-from permit import permit_steps
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.permit import permit_steps
 from keepstep.client.job import request
 from keepstep.client.step_reports import Line, compare
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
-JOB = Path(__file__).resolve().parent / "migration_job.py"
+JOB = Path(__file__).resolve().parent / "workloads" / "migration_job.py"
 START_LIMIT_S, MOVE_LIMIT_S, END_LIMIT_S = 120.0, 120.0, 300.0
 STEPS_BEFORE_REQUEST = 5  # steps of a burst before the request; the first is not counted
 NEW_STEPS = 2  # steps of every rank after the switch that end a burst

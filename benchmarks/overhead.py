@@ -35,9 +35,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median
 
-from common import Options, start, table, write_results
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-JOB = Path(__file__).resolve().parent / "overhead_job.py"
+from benchmarks.support.common import Options, start, table, write_results
+
+JOB = Path(__file__).resolve().parent / "workloads" / "overhead_job.py"
 RANKS = 2
 JOBS = ("plain", "keepstep", "plain again")
 SETTINGS = {

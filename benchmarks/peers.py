@@ -16,6 +16,7 @@ import json
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 import traceback
@@ -23,14 +24,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import budgets
-import peers_environment
-import peers_page
-from common import table, versions
-from peers_figures import Result, attach_adjacent_baselines, figures, result_of
-from peers_runs import SEED, Fault, Run, System
-from peers_schedule import Schedule, Turn, usual_s
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks import budgets, peers_page
+from benchmarks.comparison import environment
+from benchmarks.comparison.figures import Result, attach_adjacent_baselines, figures, result_of
+from benchmarks.comparison.runs import SEED, Fault, Run, System
+from benchmarks.comparison.schedule import Schedule, Turn, usual_s
+from benchmarks.support.common import table, versions
 from keepstep.tools.local_job import JobFailed, stoppable
 
 STEPS, QUICK_STEPS = 280, 14
@@ -43,7 +44,7 @@ FAULTS = (
     Fault(step=194, rank=2, signal=signal.SIGSTOP),
 )
 QUICK_FAULTS = (Fault(step=9, rank=1, signal=signal.SIGKILL),)
-JSON = peers_environment.ROOT / "build" / "peers.json"
+JSON = environment.ROOT / "build" / "peers.json"
 QUICK = ("plain", "keepstep", "torchft")
 
 
@@ -55,10 +56,10 @@ def systems() -> list[System]:
     with_spare = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "3", "PEERS_MODE": "FIXED_WITH_SPARES"}
     shrinking = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "2", "PEERS_MODE": "DYNAMIC"}
     in_process = often | {"PEERS_TIMEOUT_S": "2"}
-    checkpoint, torchft, ours = "peers_checkpoint.py", "peers_torchft.py", "peers_keepstep.py"
+    checkpoint, torchft, ours = "train_checkpoint.py", "train_torchft.py", "train_keepstep.py"
     # fmt: off
     return [
-        System(name="plain", title="plain DDP, no faults", script="peers_plain.py", faults=False),
+        System(name="plain", title="plain DDP, no faults", script="train_plain.py", faults=False),
         System(name="keepstep", title="Keepstep, a hot spare", script=ours, how="keepstep", spares=1, environment={"PEERS_SPARE": "hot"}),
         System(name="keepstep-warm", title="Keepstep, a warm spare", script=ours, how="keepstep", spares=1, environment={"PEERS_SPARE": "warm"}),
         System(name="keepstep-none", title="Keepstep, no spare", script=ours, how="keepstep", environment={"PEERS_SPARE": "none"}),
@@ -66,7 +67,7 @@ def systems() -> list[System]:
         System(name="torchrun-rarely", title=f"torchrun, a checkpoint every {EVERY[1]} steps", script=checkpoint, environment=rarely),
         System(name="torchft", title="torchft, a computing spare", script=torchft, how="torchft", peer=True, spares=1, environment=with_spare),
         System(name="torchft-shrinking", title="torchft, no spare: continues with fewer ranks", script=torchft, how="torchft", peer=True, environment=shrinking),
-        System(name="nvrx", title=f"NVRx in-process restart, a checkpoint every {EVERY[0]} steps", script="peers_nvrx.py", how="nvrx", peer=True, spares=len(FAULTS), environment=in_process),
+        System(name="nvrx", title=f"NVRx in-process restart, a checkpoint every {EVERY[0]} steps", script="train_nvrx.py", how="nvrx", peer=True, spares=len(FAULTS), environment=in_process),
     ]
     # fmt: on
 
@@ -75,7 +76,7 @@ def measure(system: System, steps: int, faults: Sequence[Fault], limit_s: float,
     """Run one system. If it fails, the result has only a `failure`, and its output is saved to `log`."""
     with tempfile.TemporaryDirectory(prefix="keepstep-peers-", ignore_cleanup_errors=True) as name:
         try:
-            with Run(system, steps, Path(name), peers_environment.PYTHON) as run:
+            with Run(system, steps, Path(name), environment.PYTHON) as run:
                 return result_of(system, run.train(faults if system.faults else [], limit_s), steps)
         except JobFailed as error:
             failure = str(error)
@@ -113,7 +114,7 @@ def main(args: argparse.Namespace) -> None:
         "steps": steps,
         "faults": [str(fault) for fault in faults],
         "seed": SEED,
-        "peers": peers_environment.pins(),
+        "peers": environment.pins(),
         "versions": versions(),
     }
     names = args.only or (QUICK if args.quick else [system.name for system in systems()])
@@ -161,7 +162,7 @@ def measure_all(
             system.title if args.quick else progress_line(turn, system.title, expected_s, left_s), flush=True
         )
         limit_s = QUICK_LIMIT_S if args.quick else turn.limit_s
-        if args.quick and system.peer and not peers_environment.ready():
+        if args.quick and system.peer and not environment.ready():
             missing = "its environment is not installed: run once without --quick, or with --only torchft"
             result = Result(name=system.name, title=system.title, failure=missing)
         else:
@@ -228,7 +229,7 @@ def one(system: System, steps: int, faults: Sequence[Fault], limit_s: float, log
     """Install the peer environment if the system needs it, then measure the system."""
     if system.peer:
         try:
-            peers_environment.prepare()
+            environment.prepare()
         except (subprocess.SubprocessError, OSError) as error:
             return Result(name=system.name, title=system.title, failure=f"cannot be installed here: {error}")
     return measure(system, steps, faults, limit_s, log)

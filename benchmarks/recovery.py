@@ -23,18 +23,19 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import node_loss
-from common import Options, start, table, write_results
-from imported_once import prefork_servers
-from node_loss import CUTS, NODES, NodeKill, NodePartition, lose_nodes, nodes_job
-from permit import permit_steps
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support import node_loss
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.node_loss import CUTS, NODES, NodeKill, NodePartition, lose_nodes, nodes_job
+from benchmarks.support.permit import permit_steps
+from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
 from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob
 from tests.support.cluster import Cluster
 from tests.support.network import Network, NoNetworksError, network
 
-JOB = Path(__file__).resolve().parent / "recovery_job.py"
+JOB = Path(__file__).resolve().parent / "workloads" / "recovery_job.py"
 BURST_STEPS = {"ddp": 45, "hsdp": 21}
 QUICK_BURST_STEPS = {"ddp": 12, "hsdp": 12}
 BEFORE_FAULT = 2 / 3  # of a burst; the rest is permitted after the fault, so that there is always a next step

@@ -14,8 +14,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from common import Options, start, table, write_results
-from overhead import RANKS, SETTINGS, SIZES
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+
+from benchmarks.overhead import RANKS, SETTINGS, SIZES
+from benchmarks.support.common import Options, start, table, write_results
 
 WARM_UP_STEPS = 30
 PERIOD_STEPS = 100
@@ -26,9 +28,9 @@ def train(width: int, layers: int, steps: int, result: Path) -> None:
     import gc
 
     import torch
-    from overhead_job import BATCH, INPUTS, OUTPUTS, build
 
     import keepstep
+    from benchmarks.workloads.overhead_job import BATCH, INPUTS, OUTPUTS, build
     from keepstep.trainer.replicas.checker import ReplicaChecker
 
     gc.freeze()

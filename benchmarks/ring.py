@@ -5,13 +5,15 @@ This measures CPU time rather than wall time, to exclude other processes.
 
 from __future__ import annotations
 
+import sys
 import tempfile
 import time
 from pathlib import Path
 from statistics import median
 
-from common import Options, start, table, write_results
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.common import Options, start, table, write_results
 from keepstep.wire.flight_recorder import CODES, GroupRing, Ring
 
 CALLS = 20_000

@@ -19,8 +19,10 @@ from pathlib import Path
 from statistics import median
 
 import torch
-from common import Options, start, table, write_results
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+
+from benchmarks.support.common import Options, start, table, write_results
 from keepstep.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
 from keepstep.transfer.buffers import view
 from keepstep.transfer.checksum import checksum

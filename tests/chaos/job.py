@@ -16,9 +16,9 @@ from torch.utils.data.distributed import DistributedSampler
 
 import keepstep
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
-from network import block, parallelize
-from permit import pause
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+from benchmarks.support.permit import pause
+from benchmarks.workloads.model import block, parallelize
 
 WIDTH, LAYERS, BATCH = 32, 4, 4
 PAUSE_LIMIT_S = 400.0

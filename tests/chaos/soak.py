@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from benchmarks.permit import permit_steps
+from benchmarks.support.permit import permit_steps
 from keepstep.client.job import NoAnswer, request
 from keepstep.client.step_reports import Reports, compare, recomputation
 from keepstep.core.policy.rules import Policy

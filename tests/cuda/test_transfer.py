@@ -98,7 +98,7 @@ def test_migration_with_a_precopy_needs_no_full_transfer(lane: Lane) -> None:
 
 
 def test_host_memory_is_far_below_the_state_size(stub: Lane) -> None:
-    script = Path(__file__).parents[2] / "benchmarks" / "transfer_memory.py"
+    script = Path(__file__).parents[2] / "benchmarks" / "workloads" / "transfer_memory.py"
     output = subprocess.check_output([sys.executable, script, "--state-mb", "512"], timeout=200)
     sizes_mb = [size for roles in json.loads(output).values() for size in roles.values()]
     assert len(sizes_mb) == 4 and max(sizes_mb) < 64

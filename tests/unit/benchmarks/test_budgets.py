@@ -5,10 +5,8 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
-
-import budgets
-import common
+from benchmarks import budgets
+from benchmarks.support import common
 
 BENCHMARKS = Path(budgets.__file__).parent
 WITHIN_BUDGET = {

@@ -1,16 +1,11 @@
 """Tests for the comparison's recovery, recomputation and equality figures."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
+from benchmarks.comparison import figures as peers_figures
+from benchmarks.comparison.runs import Outcome, Step, System
 
-import peers_figures
-from peers_runs import Outcome, Step, System
-
-SYSTEM = System(name="torchrun", title="torchrun", script="peers_checkpoint.py")
+SYSTEM = System(name="torchrun", title="torchrun", script="train_checkpoint.py")
 
 
 def steps(numbers: range, begin_s: float, loss: str = "0x1.0p+1", pid: int = 1) -> list[Step]:
@@ -43,7 +38,7 @@ def test_identical_compares_the_last_loss_of_each_step_bit_for_bit() -> None:
 
 def test_the_plain_script_has_no_changed_line() -> None:
     assert peers_figures.changed_lines(peers_figures.PLAIN) == 0
-    assert peers_figures.changed_lines(peers_figures.HERE / "peers_keepstep.py") > 0
+    assert peers_figures.changed_lines(peers_figures.HERE / "train_keepstep.py") > 0
 
 
 def test_figures_use_the_best_configuration_that_replaces_the_rank() -> None:

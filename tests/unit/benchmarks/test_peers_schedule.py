@@ -4,14 +4,13 @@ import signal
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
-
-import peers
-import peers_environment
 import pytest
-from peers_figures import Result
-from peers_runs import Fault, Outcome, Run, Step, System, describe_progress
-from peers_schedule import Schedule, usual_s
+
+from benchmarks import peers
+from benchmarks.comparison import environment
+from benchmarks.comparison.figures import Result
+from benchmarks.comparison.runs import Fault, Outcome, Run, Step, System, describe_progress
+from benchmarks.comparison.schedule import Schedule, usual_s
 
 NAMES = peers.with_more_plain([system.name for system in peers.systems()])
 TOTAL_S = 60 * peers.TOTAL_MINUTES
@@ -93,5 +92,5 @@ def test_comparison_includes_all_systems_with_pinned_versions() -> None:
         *("keepstep", "keepstep-warm", "keepstep-none"),
         *("torchrun", "torchrun-rarely", "torchft", "torchft-shrinking", "nvrx"),
     ]
-    assert peers_environment.pins() and all("==" in pin for pin in peers_environment.pins())
+    assert environment.pins() and all("==" in pin for pin in environment.pins())
     assert len({fault.signal for fault in peers.FAULTS}) == 3

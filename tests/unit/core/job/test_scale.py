@@ -3,7 +3,7 @@
 import random
 import time
 
-from benchmarks.control_core import core_decisions
+from benchmarks.support.core_timing import core_decisions
 from keepstep.core.actions import Probe
 from keepstep.core.events import AgentDisconnected, AgentJoined
 from keepstep.core.job.machine import JobConfig, JobMachine

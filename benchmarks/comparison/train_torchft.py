@@ -6,10 +6,11 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
-from peers_shared import GPT, SEED, STEPS, TIMEOUT_S, StepLog, Text
 from torch.distributed import TCPStore
 from torchft import DistributedDataParallel, Manager, ProcessGroupGloo
 from torchft.manager import WorldSizeMode
+
+from benchmarks.comparison.shared import GPT, SEED, STEPS, TIMEOUT_S, StepLog, Text
 
 
 def main() -> None:

@@ -19,11 +19,14 @@ import os
 import random
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
-from control_readings import diagnostics, sensors
 from websockets.asyncio.client import ClientConnection, connect
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
+
+from benchmarks.support.simulated_readings import diagnostics, sensors
 from keepstep.agent.control.client import ping_s
 from keepstep.agent.watchdog.health import REPEATED_ONCE_IN
 from keepstep.agent.watchdog.sampler import TIMED_ONCE_IN

@@ -16,8 +16,9 @@ import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
 from nvidia_resiliency_ext import inprocess
 from nvidia_resiliency_ext.inprocess.rank_assignment import FillGaps, MaxActiveWorldSize
 from nvidia_resiliency_ext.inprocess.store import TCPStore
-from peers_shared import FOLDER, GPT, SAVE_EVERY, SEED, STEPS, TIMEOUT_S, StepLog, Text
 from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.comparison.shared import FOLDER, GPT, SAVE_EVERY, SEED, STEPS, TIMEOUT_S, StepLog, Text
 
 
 class OutsideStore(TCPStore):

@@ -13,7 +13,7 @@ import tomllib
 import venv
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "build" / "peers-venv"
 PYTHON = FOLDER / "bin" / "python"
 STAMP = FOLDER / "installed.txt"

@@ -98,7 +98,7 @@ class Run:
         self._environment = {
             **os.environ,
             "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": str(HERE.parent),
+            "PYTHONPATH": str(HERE.parents[1]),
             "PEERS_STEPS": str(steps),
             "PEERS_FOLDER": str(folder),
             "PEERS_TIMEOUT_S": str(TIMEOUT_S),

@@ -9,19 +9,16 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.append(str(ROOT))
+from tests.prefork.commands import PreforkPopen
+from tests.prefork.servers import running_server
 
-from tests.prefork.commands import PreforkPopen  # noqa: E402 - tests are not installed
-from tests.prefork.servers import running_server  # noqa: E402
-
+ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 60.0
 
 

@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 from itertools import pairwise
 from pathlib import Path
 
 import torch
-from network import block, parallelize
-from permit import pause
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.data.distributed import DistributedSampler
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
+
 import keepstep
+from benchmarks.support.permit import pause
+from benchmarks.workloads.model import block, parallelize
 
 INPUTS, WIDTH, LAYERS, OUTPUTS, BATCH = 64, 512, 4, 16, 32
 PAUSE_LIMIT_S = 120.0

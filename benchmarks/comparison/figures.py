@@ -9,10 +9,10 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from peers_runs import Outcome, Step, System
+from benchmarks.comparison.runs import Outcome, Step, System
 
 HERE = Path(__file__).resolve().parent
-PLAIN = HERE / "peers_plain.py"
+PLAIN = HERE / "train_plain.py"
 WHOLE = 0.99  # share of the data that counts as all of it; a killed rank may lose a log line
 
 

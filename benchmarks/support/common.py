@@ -12,8 +12,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-import budgets
-
+from benchmarks import budgets
 from keepstep.tools.local_job import stoppable
 
 

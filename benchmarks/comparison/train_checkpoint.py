@@ -6,9 +6,10 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
-from peers_shared import FOLDER, GPT, SAVE_EVERY, SEED, STEPS, TIMEOUT_S, StepLog, Text
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.comparison.shared import FOLDER, GPT, SAVE_EVERY, SEED, STEPS, TIMEOUT_S, StepLog, Text
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
 """Peak extra host memory of a GPU state transfer, on the source and the target, over NCCL and over TCP.
 
-    python benchmarks/transfer_memory.py [--state-mb 2048]
+    python benchmarks/workloads/transfer_memory.py [--state-mb 2048]
 
 Needs two GPUs or the CUDA stub. On the stub, NCCL's own host buffers are not represented.
 """

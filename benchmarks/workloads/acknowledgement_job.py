@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import time
 from pathlib import Path
 
 import torch
-from overhead_job import BATCH, INPUTS, OUTPUTS, build
 from torch.nn.parallel import DistributedDataParallel
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
+
 import keepstep
+from benchmarks.workloads.overhead_job import BATCH, INPUTS, OUTPUTS, build
 
 
 def main() -> None:

@@ -17,8 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from permit import permit_steps
-
+from benchmarks.support.permit import permit_steps
 from keepstep.client.step_reports import kill_to_next_new_step_s
 from keepstep.tools.local_job import JobFailed
 from tests.support.cluster import Cluster, Node

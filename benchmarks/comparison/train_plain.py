@@ -3,8 +3,9 @@
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
-from peers_shared import GPT, SEED, STEPS, StepLog, Text
 from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.comparison.shared import GPT, SEED, STEPS, StepLog, Text
 
 
 def main() -> None:

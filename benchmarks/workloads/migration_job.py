@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from itertools import pairwise
 from pathlib import Path
 
 import torch
-from network import block, parallelize
-from permit import pause
 from torch import nn
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
+
 import keepstep
+from benchmarks.support.permit import pause
+from benchmarks.workloads.model import block, parallelize
 
 INPUTS, OUTPUTS, BATCH = 64, 16, 32
 PAUSE_LIMIT_S = 300.0

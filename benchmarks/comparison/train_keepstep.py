@@ -4,10 +4,10 @@ import os
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
-from peers_shared import GPT, SEED, STEPS, StepLog, Text
 from torch.nn.parallel import DistributedDataParallel
 
 import keepstep
+from benchmarks.comparison.shared import GPT, SEED, STEPS, StepLog, Text
 
 
 def main() -> None:

@@ -1,0 +1,1 @@
+"""Benchmarks. Run one with `python benchmarks/NAME.py [--quick] [--json FILE]`."""

@@ -1,0 +1,1 @@
+"""Training scripts, runner and figures for the comparison with other systems (peers.py)."""

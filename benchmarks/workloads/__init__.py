@@ -1,0 +1,1 @@
+"""Scripts and models that the benchmarks run in subprocesses."""
