@@ -53,6 +53,9 @@ BUDGETS = (
     # overhead.py
     Budget("ratio_0p8m", maximum=1.05),
     Budget("ratio_16m", maximum=1.02),
+    # replica_check.py
+    Budget("check_share_0p8m", maximum=0.005),
+    Budget("check_share_16m", maximum=0.005),
     # transfer.py
     Budget("fraction_of_tcp", minimum=0.6),
     Budget("extra_memory_fraction", maximum=0.1),
@@ -78,6 +81,7 @@ REQUIRED_FIGURES = {
         *("runs", "identical_runs", "committed_steps_lost", "recomputed_max"),
     ),
     "overhead": ("ratio_0p8m", "ratio_16m"),
+    "replica_check": ("check_share_0p8m", "check_share_16m"),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),

@@ -50,6 +50,13 @@ def test_full_run_fails_if_a_required_figure_is_missing(
     assert capsys.readouterr().out == ""
 
 
+def test_replica_check_is_limited_to_half_a_percent_of_step_time() -> None:
+    with pytest.raises(SystemExit, match=r"^over budget: check_share_16m 0.006, at most 0.005$"):
+        budgets.enforce({"check_share_0p8m": 0.005, "check_share_16m": 0.006}, quick=False)
+    with pytest.raises(SystemExit, match=r"^not measured: check_share_0p8m, check_share_16m$"):
+        budgets.enforce({}, quick=False, benchmark="replica_check")
+
+
 def test_required_figures_are_selected_by_script_name(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all((BENCHMARKS / f"{name}.py").exists() for name in budgets.REQUIRED_FIGURES)
     monkeypatch.setattr(sys, "argv", [str(BENCHMARKS / "transfer.py")])
