@@ -293,8 +293,8 @@ def report(
         (f"state machine alone, {CORE_RANKS} ranks, median s", figures["core_decision_s"]),
         ("state machine alone, max s", figures["core_decision_max_s"]),
         ("simulated month: wall time, s", figures["month_wall_s"]),
-        ("its memory, GB", figures["simulated month: memory, GB"]),
-        ("its failures", figures["simulated month: failures"]),
+        ("simulated month: memory, GB", figures["month_memory_gb"]),
+        ("simulated month: failures", figures["month_failures"]),
         ("simulated month: training stalled, s", figures["month_stalled_s"]),
     ]
     print(table(("figure", "measured"), rows))

@@ -35,9 +35,7 @@ def start(main: Callable[[Options], None], description: str | None) -> None:
 def parse_options(description: str | None, argv: Sequence[str] | None = None) -> Options:
     """Read --quick and --json; the first line of `description` is the help text."""
     parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
-    parser.add_argument(
-        "--quick", action="run fewer repeats and finish within 50 s", help="fewer repeats: ends within 50 s"
-    )
+    parser.add_argument("--quick", action="store_true", help="run fewer repeats and finish within 50 s")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
     parsed = parser.parse_args(argv)
     return Options(parsed.quick, parsed.json, Path(parser.prog).stem)

@@ -25,5 +25,5 @@ def test_tiny_disk_fails_only_if_mount_is_required(monkeypatch: pytest.MonkeyPat
     with pytest.raises(pytest.fail.Exception, match="cannot mount"), tiny_disk(tmp_path / "required", "64k"):
         pass
     monkeypatch.delenv("KEEPSTEP_TEST_NEEDS")
-    with pytest.raises(pytest.skip.Exception, match="cannot mount"), tiny_disk(tmp_path / "lacking", "64k"):
+    with pytest.raises(pytest.skip.Exception, match="cannot mount"), tiny_disk(tmp_path / "optional", "64k"):
         pass
