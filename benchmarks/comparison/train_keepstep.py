@@ -3,7 +3,7 @@
 import os
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch.nn.parallel import DistributedDataParallel
 
 import keepstep

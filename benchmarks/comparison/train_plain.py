@@ -2,7 +2,7 @@
 
 import torch
 import torch.distributed as dist
-import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.comparison.shared import GPT, SEED, STEPS, StepLog, Text

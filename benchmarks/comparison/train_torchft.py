@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - the name that everybody uses
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch.distributed import TCPStore
 from torchft import DistributedDataParallel, Manager, ProcessGroupGloo
 from torchft.manager import WorldSizeMode

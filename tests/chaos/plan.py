@@ -54,7 +54,7 @@ class Injection:
     notice: Notice | None = None
 
     @property
-    def harm(self) -> str:
+    def description(self) -> str:
         if not self.faults and not self.signal:
             return "no fault"
         if self.faults:
@@ -63,7 +63,7 @@ class Injection:
         return f"SIG{self.signal} to {target} after step {self.step}"
 
     def __str__(self) -> str:
-        return self.harm if self.notice is None else f"{self.notice}; {self.harm}"
+        return self.description if self.notice is None else f"{self.notice}; {self.description}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -242,7 +242,7 @@ class FaultInjectedJob:
                         os.kill(pid, signal.SIGKILL)
                     self._note(f"SIGKILL to spare {worker}", worker)
                     return
-            self._miss(f"{injection.harm}: there was no spare")
+            self._miss(f"{injection.description}: there was no spare")
             return
 
         def reached() -> bool:
@@ -256,14 +256,16 @@ class FaultInjectedJob:
             lambda: time.monotonic() >= moment_s, timeout_s=LIMIT_S, what="the injection time", poll_s=0.001
         )
         try:
-            harm = job.strike(injection.rank, signal.Signals[f"SIG{injection.signal}"])
+            injected = job.strike(injection.rank, signal.Signals[f"SIG{injection.signal}"])
         except (JobFailed, ProcessLookupError):
             if injection.notice is None:
                 raise
-            self._miss(f"{injection.harm}: the worker had just exited")
+            self._miss(f"{injection.description}: the worker had just exited")
             return
         newest = job.newest(injection.rank)
-        self._note(f"{injection.harm} (in or after step {newest.step if newest else '?'})", harm.worker)
+        self._note(
+            f"{injection.description} (in or after step {newest.step if newest else '?'})", injected.worker
+        )
 
     def _note(self, what: str, worker: int) -> None:
         self._faulted.add(worker)
