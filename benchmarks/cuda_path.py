@@ -13,13 +13,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-from common import Options, conclude, start, table
-from transfer_memory import transfer_host_mb
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.workloads.transfer_memory import transfer_host_mb
 from keepstep.tools.local_job import LaunchedJob
 
 ROOT = Path(__file__).resolve().parents[1]
-JOB = Path(__file__).with_name("cuda_path_job.py")
+JOB = Path(__file__).resolve().parent / "workloads" / "cuda_path_job.py"
 MODELS = (("DDP, 4 BatchNorm layers", "ddp", 2), ("HSDP 2x2, 4 sharded layers", "hsdp", 4))
 COUNTERS = ("host_waits", "host_copies", "synchronizations", "nccl_operations")
 STATE_MIB = 2048
@@ -39,7 +40,7 @@ def restart_on_stub(_: Options) -> None:
 
 
 def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
-    """Each counter by step, on the rank where it is highest."""
+    """Return each counter per step, as the maximum over all ranks."""
     with (
         tempfile.TemporaryDirectory() as folder,
         LaunchedJob(
@@ -57,8 +58,8 @@ def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
     return {name: [max(line.values[name] for line in step) for step in by_step] for name in COUNTERS}
 
 
-def main(chosen: Options) -> None:
-    steps = 5 if chosen.quick else 100  # a full run spans one replica comparison period
+def main(options: Options) -> None:
+    steps = 5 if options.quick else 100  # a full run spans one replica comparison period
     rows = []
     figures: dict[str, float] = {}
     for title, layout, ranks in MODELS:
@@ -73,7 +74,7 @@ def main(chosen: Options) -> None:
     print(f"transferring {STATE_MIB} MiB of state over NCCL and over TCP", flush=True)
     figures["transfer_host_mb"] = transfer_host_mb(STATE_MIB)
     print(f"extra host memory: {figures['transfer_host_mb']} MB")
-    conclude(chosen, figures)
+    write_results(options, figures)
 
 
 if __name__ == "__main__":

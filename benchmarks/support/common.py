@@ -1,0 +1,98 @@
+"""Command-line options, tables and JSON output shared by all benchmarks."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import platform
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from benchmarks import budgets
+from keepstep.tools.local_job import stoppable
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Parsed options. `json` is the output file, or None to only print. `benchmark` is the script's name."""
+
+    quick: bool
+    json: Path | None
+    benchmark: str
+
+
+def start(main: Callable[[Options], None], description: str | None) -> None:
+    """Run a benchmark, and stop its child processes if it receives a termination signal."""
+    options = parse_options(description)
+    with stoppable():
+        main(options)
+
+
+def parse_options(description: str | None, argv: Sequence[str] | None = None) -> Options:
+    """Read --quick and --json; the first line of `description` is the help text."""
+    parser = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
+    parser.add_argument("--quick", action="store_true", help="run fewer repeats and finish within 50 s")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
+    parsed = parser.parse_args(argv)
+    return Options(parsed.quick, parsed.json, Path(parser.prog).stem)
+
+
+def table(headings: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
+    """Format a table with the first column left-aligned and floats to four significant digits."""
+    lines = [[_cell(value) for value in row] for row in (headings, *rows)]
+    widths = [max(len(line[column]) for line in lines) for column in range(len(headings))]
+    lines.insert(1, ["-" * width for width in widths])
+    return "\n".join(
+        "  ".join(
+            cell.rjust(width) if column else cell.ljust(width)
+            for column, (cell, width) in enumerate(zip(line, widths, strict=True))
+        ).rstrip()
+        for line in lines
+    )
+
+
+def processor() -> str:
+    """Return the CPU model name."""
+    for line in Path("/proc/cpuinfo").read_text().splitlines():
+        if line.startswith("model name"):
+            return line.partition(":")[2].strip()
+    return platform.machine()
+
+
+def versions(*packages: str) -> dict[str, str]:
+    """Return a description of the machine and the versions of Python, Keepstep, torch and `packages`."""
+    found = {"python": platform.python_version(), "system": platform.platform(), "cores": str(os.cpu_count())}
+    found |= {
+        "processor": processor(),
+        "memory": f"{os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / 1e9:.0f} GB",
+    }
+    for package in ("keepstep", "torch", *packages):
+        try:
+            found[package] = metadata.version(package)
+        except metadata.PackageNotFoundError:
+            found[package] = "not installed"
+    return found
+
+
+def write_results(
+    options: Options,
+    figures: Mapping[str, float],
+    seeds: Mapping[str, int] | None = None,
+    packages: Sequence[str] = (),
+) -> None:
+    """Write the figures, seeds and versions to the --json file, if any, then check the budgets.
+
+    Raises SystemExit if a figure of a full run is over budget or missing.
+    """
+    if options.json is not None:
+        body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": versions(*packages)}
+        options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
+    budgets.enforce(figures, quick=options.quick, benchmark=options.benchmark)
+
+
+def _cell(value: Any) -> str:
+    return f"{value:.4g}" if isinstance(value, float) else str(value)
