@@ -1,7 +1,7 @@
-"""An agent's small HTTP listener for Prometheus: GET /metrics, and nothing else. There only when it is asked for.
+"""An optional, minimal HTTP server for GET /metrics.
 
-Requests are read within a deadline and a bound; a token of the job is shown, unless this machine's processes may
-look without one. It does not know what the text says.
+Requests are limited in time and size. They need one of the job's tokens, unless loopback clients are
+exempted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _REASONS = {200: "OK", 400: "Bad Request", 401: "Unauthorized", 404: "Not Found"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsAddress:
-    """Where to listen. `open`: processes of this machine need no token."""
+    """The address to listen on. If `open` is set, loopback clients need no token."""
 
     port: int
     host: str = "127.0.0.1"
@@ -33,7 +33,7 @@ class MetricsAddress:
 
 
 class MetricsListener:
-    """Serves `text()`. `run` it in the agent's loop; `url` is known once it listens."""
+    """Serves `text()`. Call `run` in the agent's event loop; `url` is set once it is listening."""
 
     def __init__(
         self, address: MetricsAddress | None, token: str, text: Callable[[], bytes], content_type: str
@@ -46,14 +46,14 @@ class MetricsListener:
         self.url = ""
 
     async def run(self) -> None:
-        """Listen, if it was asked for, until cancelled. Raises UsageError when the port cannot be had."""
+        """Listen until cancelled, if an address is configured. Raises UsageError if the port cannot be bound."""
         if self._address is None:
             return
         host, port = self._address.host, self._address.port
         try:
             server = await asyncio.start_server(self._serve, host, port, limit=MAX_REQUEST_BYTES)
         except OSError as error:
-            why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be had: {error.strerror}"
+            why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
             raise UsageError(f"--metrics-port {port} on {host} {why}") from None
         bound = server.sockets[0].getsockname()
         name = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
@@ -69,44 +69,44 @@ class MetricsListener:
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(self._answer(head, writer.get_extra_info("peername")))
+                    writer.write(self._handle(head, writer.get_extra_info("peername")))
                     await writer.drain()
             finally:
                 self._connections -= 1
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # whoever does not ask properly gets no answer
+            pass  # drop malformed, oversized and slow requests
         finally:
             writer.close()
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
-    def _answer(self, head: bytes, peer: tuple[str, int]) -> bytes:
+    def _handle(self, head: bytes, peer: tuple[str, int]) -> bytes:
         first, *lines = head.decode("latin-1").split("\r\n")
-        words = first.split(" ")
-        if len(words) != 3 or not words[2].startswith("HTTP/1."):
+        parts = first.split(" ")
+        if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
             return self._response(400, b"not HTTP\n")
         fields = {
             name.strip().lower(): value.strip() for name, _, value in (ln.partition(":") for ln in lines)
         }
-        if not self._may_look(fields.get("authorization", ""), peer):
+        if not self._is_authorized(fields.get("authorization", ""), peer):
             return self._response(
                 401, b"this job's token is missing or wrong\n", "WWW-Authenticate: Bearer\r\n"
             )
-        if words[0] not in ("GET", "HEAD"):
+        if parts[0] not in ("GET", "HEAD"):
             return self._response(405, b"only GET\n", "Allow: GET, HEAD\r\n")
-        if words[1].partition("?")[0] != "/metrics":
+        if parts[1].partition("?")[0] != "/metrics":
             return self._response(404, b"only /metrics is here\n")
-        answer = self._response(200, self._text())
-        return answer if words[0] == "GET" else answer[: answer.index(b"\r\n\r\n") + 4]
+        response = self._response(200, self._text())
+        return response if parts[0] == "GET" else response[: response.index(b"\r\n\r\n") + 4]
 
-    def _may_look(self, shown: str, peer: tuple[str, int]) -> bool:
+    def _is_authorized(self, authorization: str, peer: tuple[str, int]) -> bool:
         if (
             self._address is not None
             and self._address.open
             and ipaddress.ip_address(peer[0].partition("%")[0]).is_loopback
         ):
             return True
-        scheme, _, token = shown.partition(" ")
+        scheme, _, token = authorization.partition(" ")
         full, reader = same_token(token.strip(), self._token), same_token(token.strip(), self._read_token)
         return scheme.lower() == "bearer" and (full or reader)
 

@@ -1,4 +1,4 @@
-"""What one `keepstep run` or `keepstep controller` was asked for, checked as a whole: the script is there, the numbers fit together."""
+"""Resolve and cross-check the options of `keepstep run`, `controller` and `agent`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from typing import Any, Literal
 
 from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
-from keepstep.config.auth import Trust, choose_controller, choose_trust, token_is_missing
-from keepstep.config.failover_state import Estate
-from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, choose_sources
+from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
+from keepstep.config.failover_state import FailoverState
+from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, resolve_sources
 from keepstep.config.node_rank import find_node_rank
 from keepstep.config.policy_file import read_policy
 from keepstep.config.script_check import Launch, check_script
@@ -27,7 +27,7 @@ from keepstep.config.settings import (
     failover_settings,
     resolve,
 )
-from keepstep.config.telemetry import Telemetry, choose_metrics, choose_telemetry
+from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.policy.rules import Policy
 from keepstep.core.replicas.formatting import counted
@@ -39,10 +39,12 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """What this machine offers.
+    """The options of this machine's agent.
 
-    `advertise`: as the user named it; None: the address that leads to the controller. `name`: None makes it
-    from that address (a machine's own name is no identity: images are cloned, and one may run two agents).
+    Attributes:
+        name: The node name, or None to derive it from the address. The host name is not used, because
+            cloned images share it and one machine may run two agents.
+        advertise: The address given by the user, or None for the one that routes to the controller.
     """
 
     name: str | None
@@ -63,16 +65,19 @@ class NodeOptions:
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
     unranked: bool = False  # a launcher without a node rank; several may share one address
-    trust: Trust
+    trust: Credentials
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """Everything that `keepstep run` and `keepstep controller` need, resolved and checked.
+    """The validated options of `keepstep run` and `keepstep controller`.
 
-    `endpoint`: where nodes find the controller; None for a job on this machine alone. `bind`: where the
-    controller listens. `node`: this machine's part; None where only the controller runs. `job_named`: the user
-    gave the job its name. `estate`: of the controller whose place this one takes.
+    Attributes:
+        job_named: Whether the user chose the job name.
+        endpoint: Where nodes reach the controller; None for a single-node job.
+        bind: Where the controller listens.
+        node: The options of the local agent; None if only the controller runs.
+        failover_state: The failover state, if this controller replaces a failed one.
     """
 
     script: str
@@ -105,10 +110,10 @@ class RunOptions:
     preload: str
     tee: str
     redirects: str
-    trust: Trust
+    trust: Credentials
     telemetry: Telemetry
     node: NodeOptions | None
-    estate: Estate | None = None
+    failover_state: FailoverState | None = None
     hang_timeout_s: float | None
     replica_check_steps: int
     timeouts: Mapping[str, float]
@@ -120,17 +125,17 @@ class RunOptions:
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
 
     @property
-    def outlived(self) -> bool:
-        """Whether there may be workers that outlive this process: then another one can take the run up."""
+    def workers_may_outlive(self) -> bool:
+        """Whether workers may outlive this process, so that another controller can resume the job."""
         return self.node is None or self.endpoint is not None
 
     @property
     def joins(self) -> bool:
-        """Whether the controller is another node's."""
+        """Whether the controller runs on another node."""
         return self.node_rank > 0
 
 
-def choose(
+def resolve_run_options(
     given: Mapping[str, str | None],
     *,
     script: str | None,
@@ -141,29 +146,29 @@ def choose(
     directory: Path,
     controller_only: bool = False,
 ) -> RunOptions:
-    """Resolve and check. Raises UsageError with one line about the first thing that is wrong."""
+    """Resolve and validate the options. Raises UsageError for the first problem."""
     settings = resolve(given, environ, directory, given.get("config"))
     command = "controller" if controller_only else "run"
     if both:
-        raise UsageError("--module and --no-python exclude each other")
+        raise UsageError("--module and --no-python are mutually exclusive")
     if not script:
         raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
     if not controller_only:  # a controller's machine need not have the script
         check_script(script, launch)
     nnodes, per_node, spares = settings["nnodes"], settings["nproc_per_node"], settings["spares"]
-    endpoint, known_rank = (None, 0) if controller_only else _meeting(settings, given, nnodes, environ)
+    endpoint, known_rank = (None, 0) if controller_only else _rendezvous(settings, given, nnodes, environ)
     node_rank = 1 if known_rank is None else known_rank
     bind = settings["bind"] or endpoint or Endpoint(LOOPBACK, settings["controller_port"])
-    trust = choose_trust(given, settings, environ)
+    trust = resolve_credentials(given, settings, environ)
     if (
         trust.token is None
-        and (nnodes > 1 or not _stays_here(bind))
-        and not (controller_only and _stays_here(bind))
+        and (nnodes > 1 or not _is_local(bind))
+        and not (controller_only and _is_local(bind))
     ):
-        raise token_is_missing("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
+        raise missing_token_error("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
     node = None
     if not controller_only:
-        sources = choose_sources(settings, given, environ, directory)
+        sources = resolve_sources(settings, given, environ, directory)
         node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=known_rank)
     # torchrun accepts any text as an id, while a job's name is part of file names.
     rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
@@ -208,7 +213,7 @@ def choose(
         tee=settings["tee"],
         redirects=settings["redirects"],
         trust=trust,
-        telemetry=choose_telemetry(settings, environ),
+        telemetry=resolve_telemetry(settings, environ),
         node=node,
         failover_settings=failover_settings(
             {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
@@ -230,14 +235,14 @@ def _grace_s(settings: Mapping[str, Any], default_s: float) -> float:
     return default_s if settings["shutdown_timeout"] is None else float(settings["shutdown_timeout"])
 
 
-def _meeting(
+def _rendezvous(
     settings: Mapping[str, Any], given: Mapping[str, str | None], nnodes: int, environ: Mapping[str, str]
 ) -> tuple[Endpoint | None, int | None]:
-    """Where the nodes meet and which of them this is; torchrun's static flags serve as well."""
+    """Return the rendezvous endpoint and this node's rank. torchrun's static flags are accepted too."""
     endpoint, node_rank = settings["rdzv_endpoint"], settings["node_rank"]
     spare = settings["spare_node"] or (node_rank or 0) >= nnodes
     if nnodes == 1 and not spare:
-        return settings["bind"], 0  # other nodes may still offer spares to one that listens
+        return settings["bind"], 0  # with --bind, other nodes can still join as spares
     if endpoint is None and given.get("master_addr") is not None:
         port = given.get("master_port") or str(MASTER_PORT)
         try:
@@ -249,18 +254,18 @@ def _meeting(
             f"--nnodes {nnodes} needs --rdzv-endpoint HOST:PORT: the address of node 0, the same on every node"
         )
     if endpoint.port == 0:
-        raise UsageError("--rdzv-endpoint needs a port that every node knows, not 0")
+        raise UsageError("--rdzv-endpoint needs a fixed port, not 0")
     if node_rank is None and not settings["spare_node"]:
         node_rank = find_node_rank(endpoint, nnodes, environ, binds=settings["bind"] is not None)
     if node_rank == 0 and settings["spare_node"]:
-        raise UsageError("node 0 hosts ranks: --spare-node belongs to the others")
+        raise UsageError("node 0 must run ranks: use --spare-node on other nodes only")
     return endpoint, node_rank
 
 
 def _node(
     settings: Mapping[str, Any],
     given: Mapping[str, str | None],
-    trust: Trust,
+    trust: Credentials,
     sources: SourceOptions,
     *,
     alone: bool,
@@ -273,10 +278,11 @@ def _node(
     spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"]
     if alone and per_node + spares > slots:
         raise UsageError(
-            f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} slots, --slots gives {slots}"
+            f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} "
+            f"slots, but --slots is {slots}"
         )
     if not spare and per_node > slots:
-        raise UsageError(f"{per_node} ranks a node need {per_node} slots, --slots gives {slots}")
+        raise UsageError(f"{per_node} ranks per node need {per_node} slots, but --slots is {slots}")
     own = {} if alone else {"host": short_host()}
     if not alone and node_rank is not None:
         own["node_rank"] = str(node_rank)
@@ -299,21 +305,21 @@ def _node(
         drain_grace_s=settings["drain_grace"],
         drain_signal=settings["drain_signal"],
         shown_slots=ranks_filter(given.get("local_ranks_filter")),
-        metrics=choose_metrics(settings),
+        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
     )
 
 
-def choose_agent(
+def resolve_agent_options(
     given: Mapping[str, str | None], *, environ: MutableMapping[str, str], directory: Path
 ) -> tuple[NodeOptions, Endpoint]:
-    """What `keepstep agent` needs. Raises UsageError with one line about the first thing that is wrong."""
+    """Resolve and validate the options of `keepstep agent`. Raises UsageError for the first problem."""
     settings = resolve(given, environ, directory, given.get("config"))
     if not given.get("join"):
-        raise UsageError("which controller? keepstep agent --join HOST:PORT [OPTIONS]")
-    endpoint, trust = choose_controller(given, settings, environ)
-    sources = choose_sources(settings, given, environ, directory)
+        raise UsageError("--join is required: keepstep agent --join HOST:PORT [OPTIONS]")
+    endpoint, trust = resolve_controller(given, settings, environ)
+    sources = resolve_sources(settings, given, environ, directory)
     host = short_host()
     labels = {"host": host, **({"keepstep": "spare"} if settings["spare_node"] else {}), **settings["labels"]}
     node = NodeOptions(
@@ -331,7 +337,7 @@ def choose_agent(
         isolation_timeout_s=settings["isolation_timeout"],
         drain_grace_s=settings["drain_grace"],
         drain_signal=settings["drain_signal"],
-        metrics=choose_metrics(settings),
+        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
     )
@@ -339,22 +345,22 @@ def choose_agent(
 
 
 def short_host() -> str:
-    """This machine's name as a label, for people: nothing goes by it."""
+    """Return the host name as a label value. It is informational only."""
     name = "".join(c if c.isascii() and (c.isalnum() or c in "-_.") else "-" for c in socket.gethostname())
     return name[:64] or "unknown"
 
 
 def format_host(host: str) -> str:
-    """With brackets round an IPv6 address."""
+    """Put brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
-def _stays_here(bind: Endpoint) -> bool:
+def _is_local(bind: Endpoint) -> bool:
     return is_loopback(bind.host) or bind.host == "localhost"
 
 
 def make_job_name(script: str) -> str:
-    """Tells runs apart and sorts by time: train-20261130-221500-3f2a."""
+    """Return a unique job name that sorts by time, such as train-20261130-221500-3f2a."""
     stem = (
         "".join(c if c.isascii() and c.isalnum() else "-" for c in Path(script).stem).strip("-")[:32] or "job"
     )

@@ -168,7 +168,7 @@ SETTINGS = (
         name="slots",
         group=Group.JOB,
         commands=NODE_COMMANDS,
-        parse=parsers.whole(1, 2 * MAX_RANKS),
+        parse=parsers.integer(1, 2 * MAX_RANKS),
         metavar="N",
         unset="ranks + spares on one node, ranks per node on several, 1 for keepstep agent",
         description="Maximum number of workers (ranks and spares) on this node.",
@@ -187,7 +187,7 @@ SETTINGS = (
         name="spares",
         group=Group.SPARES,
         commands=JOB_COMMANDS,
-        parse=parsers.whole(0, MAX_RANKS),
+        parse=parsers.integer(0, MAX_RANKS),
         metavar="N",
         default_text="0",
         description="Number of idle workers kept ready to replace a failed rank.",
@@ -276,7 +276,7 @@ SETTINGS = (
         name="max-restarts",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
-        parse=parsers.whole(0),
+        parse=parsers.integer(0),
         metavar="N",
         unset="only crash loops are limited",
         description="Maximum number of workers started because no spare was available.",
@@ -320,7 +320,7 @@ SETTINGS = (
         name="replica-check-steps",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
-        parse=parsers.whole(0, 1000),
+        parse=parsers.integer(0, 1000),
         metavar="N",
         default_text="100",
         description="Compare all replicated state between ranks within this many steps; 0 disables the "
@@ -361,7 +361,7 @@ SETTINGS = (
         name="node-rank",
         group=Group.CLUSTER,
         commands=RUN_ONLY,
-        parse=parsers.whole(0, MAX_RANKS),
+        parse=parsers.integer(0, MAX_RANKS),
         metavar="R",
         unset="detected",
         description="Index of this node. Node 0 hosts the controller; nodes numbered --nnodes or higher "
@@ -381,7 +381,7 @@ SETTINGS = (
         name="controller-port",
         group=Group.CLUSTER,
         commands=RUN_ONLY,
-        parse=parsers.whole(0, 65_535),
+        parse=parsers.integer(0, 65_535),
         metavar="PORT",
         default_text="0",
         description="Controller port on 127.0.0.1 for a single-node job; 0 picks a free port.",
@@ -399,7 +399,7 @@ SETTINGS = (
         name="peer-port",
         group=Group.CLUSTER,
         commands=NODE_COMMANDS,
-        parse=parsers.whole(0, 65_535),
+        parse=parsers.integer(0, 65_535),
         metavar="PORT",
         default_text="0",
         description="Port on which this node's agent listens for other nodes; 0 picks a free port.",
@@ -521,7 +521,7 @@ SETTINGS = (
         name="metrics-port",
         group=Group.MONITORING,
         commands=NODE_COMMANDS,
-        parse=parsers.whole(1, 65_535),
+        parse=parsers.integer(1, 65_535),
         metavar="PORT",
         unset="none",
         description="Port on which this node's agent serves Prometheus metrics.",
@@ -670,7 +670,7 @@ def resolve(
     directory: Path,
     config: str | None = None,
 ) -> dict[str, Any]:
-    """Every setting's value by key. Raises UsageError naming the source of the first wrong one."""
+    """Return the value of every setting by key. Raises UsageError with the source of the first bad value."""
     file, from_file = _read_file(config or environ.get(CONFIG_VARIABLE), directory)
     values: dict[str, Any] = {}
     for setting in (*SETTINGS, *ARGUMENTS_ONLY):
@@ -690,7 +690,7 @@ def resolve(
 
 
 def _read_file(named: str | None, directory: Path) -> tuple[Path, Mapping[str, Any]]:
-    """The `[run]` table of keepstep.toml (or of the file that was named, which must then exist)."""
+    """Read the `[run]` table of keepstep.toml, or of the `named` file, which must exist."""
     path = Path(named) if named else directory / DEFAULT_FILE
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))

@@ -1,6 +1,7 @@
-"""The newest readings of every node's health, what the policy makes of them, and which the machine is to judge.
+"""Stores each node's latest health readings, and selects the signals that the policy must evaluate.
 
-Bounded. A reading that is fine is shown and goes no further, unless a rule speaks of it or it was not fine before.
+Storage is bounded. A healthy reading is only displayed, unless a rule matches it or the previous reading was
+unhealthy.
 """
 
 from __future__ import annotations
@@ -27,71 +28,81 @@ class _Reading:
     signal: SignalSeen
     seen_s: float
     count: int
-    judged: bool
+    evaluated: bool
 
 
-class HealthDesk:
-    """`snapshot`: the machine's picture of the job; `put`: gives the machine a signal to judge."""
+class HealthMonitor:
+    """The latest health readings. `snapshot()` returns the job's snapshot; `put` sends a signal to the state
+    machine.
+    """
 
     def __init__(
         self, policy: Policy, snapshot: Callable[[], Mapping[str, Any]], put: Callable[[SignalSeen], None]
     ) -> None:
         self._policy, self._snapshot, self._put = policy, snapshot, put
         rules = [rule for rule in self._policy.rules if rule.severity == "info"]
-        self._of_any_kind = [rule for rule in rules if rule.kind == ANY]
-        self._of_kind = {one.kind: [rule for rule in rules if rule.kind in (ANY, one.kind)] for one in rules}
+        self._wildcard_rules = [rule for rule in rules if rule.kind == ANY]
+        self._rules_by_kind = {
+            item.kind: [rule for rule in rules if rule.kind in (ANY, item.kind)] for item in rules
+        }
         self._nodes: dict[str, OrderedDict[tuple[str, str, str, int | None], _Reading]] = {}
         self._stragglers = Stragglers()
 
     def post(self, signal: SignalSeen) -> None:
-        """A signal that somebody posted. Raises WireError."""
-        slots = {one["node"]: one["slots"] for one in self._snapshot()["nodes"]}.get(signal.node)
+        """Handle a signal posted through the API. Raises WireError if it is invalid."""
+        slots = {item["node"]: item["slots"] for item in self._snapshot()["nodes"]}.get(signal.node)
         if signal.slot is not None and slots is not None and signal.slot >= slots:
-            raise WireError(f"{signal.node} has no slot {signal.slot}: there are {slots}, the first is 0")
-        for counts in self.note(signal.node, [signal]):
-            self._put(counts)
+            raise WireError(f"{signal.node} has no slot {signal.slot}: it has {slots} slots, numbered from 0")
+        for relevant in self.record(signal.node, [signal]):
+            self._put(relevant)
 
-    def hear(self, node: str, seen: HealthSeen) -> list[SignalSeen]:
-        """What an agent says; returns what is to be judged. Raises WireError for what `node` may not send."""
+    def on_report(self, node: str, seen: HealthSeen) -> list[SignalSeen]:
+        """Handle an agent's report and return the signals to evaluate. Raises WireError if one is invalid for
+        `node`.
+        """
         compared = self._stragglers.compare(node, seen.timed, time.monotonic()) if seen.timed else ()
-        return self.note(node, (*seen.signals, *compared))
+        return self.record(node, (*seen.signals, *compared))
 
-    def note(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
-        """Keep them; returns those to be judged. Raises WireError for one that `node` may not send."""
+    def record(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
+        """Store signals and return those to evaluate. Raises WireError if one is invalid for `node`."""
         found = list(signals)
         for signal in found:
             _check(node, signal)
-        kept = self._nodes.setdefault(node, OrderedDict())
-        counting = []
+        readings = self._nodes.setdefault(node, OrderedDict())
+        to_evaluate = []
         for signal in found:
             key = (signal.source, signal.kind, signal.device, signal.code)
-            before = kept.pop(key, None)
-            judged = (
+            before = readings.pop(key, None)
+            evaluated = (
                 signal.kind != "source"
                 and signal.whose != OTHERS
                 and (signal.severity != "info" or self._has_rule(signal))
             )
-            # One that is fine again ends what the policy counts of it.
-            if judged or (before is not None and before.judged):
-                counting.append(signal)
+            # The policy also needs the first healthy reading, to reset its counters.
+            if evaluated or (before is not None and before.evaluated):
+                to_evaluate.append(signal)
             count = 1 if before is None else before.count + 1
-            kept[key] = _Reading(signal, time.time() - max(0.0, signal.age_s), count, judged)
-            if len(kept) > MAX_READINGS:
-                kept.popitem(last=False)
-        return counting
+            readings[key] = _Reading(signal, time.time() - max(0.0, signal.age_s), count, evaluated)
+            if len(readings) > MAX_READINGS:
+                readings.popitem(last=False)
+        return to_evaluate
 
     def _has_rule(self, signal: SignalSeen) -> bool:
-        """Whether a rule counts a reading that is fine: asked of thousands each second, hence by kind."""
-        return any(rule.matches(signal) for rule in self._of_kind.get(signal.kind, self._of_any_kind))
+        """Return whether a rule matches a healthy reading. Rules are indexed by kind: this runs thousands of
+        times a second.
+        """
+        return any(
+            rule.matches(signal) for rule in self._rules_by_kind.get(signal.kind, self._wildcard_rules)
+        )
 
     def report(self) -> dict[str, Any]:
-        """What GET /api/health answers: every node with its readings, the loudest first."""
-        picture = self._snapshot()
-        slots = {one["node"]: one["slots"] for one in picture["nodes"]}
-        decisions = {(one["node"], one["slot"]): decided(one) for one in picture["verdicts"]}
+        """Build the response to GET /api/health: every node with its readings, most severe first."""
+        snapshot = self._snapshot()
+        slots = {item["node"]: item["slots"] for item in snapshot["nodes"]}
+        decisions = {(item["node"], item["slot"]): decided(item) for item in snapshot["verdicts"]}
         return {
             "now_s": time.time(),
-            "dry_run": self._policy.dry_run or bool(picture["observe"]),
+            "dry_run": self._policy.dry_run or bool(snapshot["observe"]),
             "nodes": {
                 node: {
                     "verdict": decisions.get((node, None), ""),
@@ -108,20 +119,20 @@ class HealthDesk:
     def _readings(self, node: str) -> list[dict[str, Any]]:
         found = [
             {
-                "source": one.signal.source,
-                "kind": one.signal.kind,
-                "device": one.signal.device,
-                "slot": one.signal.slot,
-                "severity": one.signal.severity,
-                "value": one.signal.value,
-                "limit": one.signal.limit,
-                "code": one.signal.code,
-                "detail": one.signal.detail,
-                "seen_s": one.seen_s,
-                "count": one.count,
-                "verdict": "" if one.signal.kind == "source" else outlook(self._policy, one.signal),
+                "source": item.signal.source,
+                "kind": item.signal.kind,
+                "device": item.signal.device,
+                "slot": item.signal.slot,
+                "severity": item.signal.severity,
+                "value": item.signal.value,
+                "limit": item.signal.limit,
+                "code": item.signal.code,
+                "detail": item.signal.detail,
+                "seen_s": item.seen_s,
+                "count": item.count,
+                "verdict": "" if item.signal.kind == "source" else outlook(self._policy, item.signal),
             }
-            for one in self._nodes.get(node, {}).values()
+            for item in self._nodes.get(node, {}).values()
         ]
         found.sort(key=lambda r: (-SEVERITIES.index(str(r["severity"])), str(r["source"]), str(r["kind"])))
         return found
@@ -129,14 +140,14 @@ class HealthDesk:
 
 def _check(node: str, signal: SignalSeen) -> None:
     if signal.node != node:
-        raise WireError(f"{node} speaks for {signal.node[:64]}")
+        raise WireError(f"{node} reported on behalf of {signal.node[:64]}")
     if signal.severity not in SEVERITIES:
-        raise WireError(f"a signal of {node} is of severity {signal.severity[:64]!r}")
+        raise WireError(f"a signal from {node} has unknown severity {signal.severity[:64]!r}")
     if signal.whose not in ("", OTHERS, UNKNOWN):
-        raise WireError(f"a signal of {node} is about a device of {signal.whose[:64]!r}")
+        raise WireError(f"a signal from {node} has unknown device owner {signal.whose[:64]!r}")
     if signal.slot is not None and not 0 <= signal.slot < 1 << 16:
-        raise WireError(f"a signal of {node} names slot {signal.slot}")
+        raise WireError(f"a signal from {node} has invalid slot {signal.slot}")
     if not math.isfinite(signal.age_s) or any(
         len(text) > MAX_TEXT for text in (signal.source, signal.kind, signal.device, signal.detail)
     ):
-        raise WireError(f"a signal of {node} is out of bounds")
+        raise WireError(f"a signal from {node} has a non-finite age or a field that is too long")

@@ -1,6 +1,6 @@
-"""The GPUs of this machine in the order in which CUDA counts them: from NVIDIA's driver, else from /proc.
+"""Lists this machine's GPUs in CUDA's order, using the NVIDIA driver and falling back to /proc.
 
-Only the driver knows which of them a container or a batch job may use; /proc lists all.
+Only the driver knows which GPUs a container or batch job may use; /proc lists all of them.
 """
 
 from __future__ import annotations
@@ -17,27 +17,31 @@ _UUID = re.compile(r"^GPU UUID:\s*(GPU-\S+)", re.MULTILINE)
 
 
 def cards(folder: Path = GPUS) -> tuple[Card, ...]:
-    """All that can be found; a `folder` other than the usual one is believed before the driver."""
+    """Return all GPUs. If `folder` is not the default, read it instead of querying the driver."""
     found: list[Card] = []
     if folder == GPUS:
-        # A driver that hangs must not take along who only asks for the order.
-        asking = threading.Thread(target=_ask_driver, args=(found,), name="health-gpus", daemon=True)
-        asking.start()
-        asking.join(DRIVER_TIMEOUT_S)
-        if found and not asking.is_alive():
+        # Query in a thread, so that a hung driver does not block the caller.
+        thread = threading.Thread(target=_query_driver, args=(found,), name="health-gpus", daemon=True)
+        thread.start()
+        thread.join(DRIVER_TIMEOUT_S)
+        if found and not thread.is_alive():
             return tuple(found)
     buses = sorted((bus_of(entry.name), entry) for entry in folder.glob("*:*"))
     return tuple(Card(index=index, bus=bus, uuid=_uuid(entry)) for index, (bus, entry) in enumerate(buses))
 
 
 def bus_of(address: str) -> str:
-    """0000:3b:00 for every way to write it (the domain has 4 or 8 digits, the function may be left out)."""
+    """Normalize a PCI address to the form 0000:3b:00. The domain may have 4 or 8 digits; the function is
+    optional.
+    """
     domain, bus, device = address.lower().split(".")[0].split(":")
     return f"{int(domain, 16):04x}:{bus}:{device}"
 
 
-def _ask_driver(found: list[Card]) -> None:
-    """Empty without a driver, or with one that does not tell the addresses."""
+def _query_driver(found: list[Card]) -> None:
+    """Append the driver's GPUs to `found`. Appends nothing if the driver is missing or reports no PCI
+    addresses.
+    """
     try:
         import pynvml as nvml
     except ImportError:
@@ -62,7 +66,7 @@ def _ask_driver(found: list[Card]) -> None:
 
 def _uuid(entry: Path) -> str:
     try:
-        said = _UUID.search((entry / "information").read_text(errors="replace"))
+        output = _UUID.search((entry / "information").read_text(errors="replace"))
     except OSError:
         return ""
-    return said[1] if said else ""
+    return output[1] if output else ""

@@ -1,52 +1,50 @@
-"""What the members of one generation share: barrier, votes, collectives and copies.
+"""Simulated communication within one generation: rendezvous, votes, collectives and state transfers.
 
-A collective completes when every player has contributed; each then sees success, sees failure or
-sees nothing, one by one and on its own, as on a real network.
+A collective completes when every rank has contributed. As on a real network, each rank then independently
+sees success, failure or nothing.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import verdict
+from keepstep.sim import api
 from keepstep.sim.invariants import Violation
 
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-    from keepstep.sim.virtual_worker import VirtualWorker
-
-FAILURE_SEEN = 0.9  # the rest of the time a member sees nothing and stays until it is interrupted
+FAILURE_SEEN = 0.9  # otherwise a member sees nothing and blocks until it is interrupted
 FAILURE_AFTER_COMPLETION = 0.5
 CONNECT_TIMEOUT_S = 15.0
 
 
-class Room:
+class Communicator:
     """The store and the connections of one generation."""
 
-    def __init__(self, cluster: Cluster, generation: Generation) -> None:
+    def __init__(self, cluster: api.Cluster, generation: Generation) -> None:
         self.cluster = cluster
         self.generation = generation
-        self.arrived: dict[int, VirtualWorker] = {}
+        self.arrived: dict[int, api.Worker] = {}
         self.left: set[int] = set()
         self.votes: dict[int, Vote] = {}
         self.contributed: dict[tuple[str, int], dict[int, int]] = {}
-        # Who waits here, and which way its thread was on when it began to.
+        # Blocked worker -> its token when it started to wait.
         self.waiting: dict[int, int] = {}
-        self.serving: dict[int, VirtualWorker] = {}
+        self.serving: dict[int, api.Worker] = {}
         self.receiving: dict[int, tuple[int, ...]] = {}
-        self.holding: dict[tuple[int, int], set[int]] = {}  # plan and step -> sources whose targets hold it
+        # (plan, step) -> sources whose targets hold that step.
+        self.holding: dict[tuple[int, int], set[int]] = {}
 
     @property
     def broken(self) -> bool:
-        """Once all have voted, a donor has no connection to those who train."""
+        """Whether a member has left. After the vote, migration sources do not count: they no longer
+        communicate.
+        """
         voted = len(self.votes) == len(self.generation.members)
         return bool(self.left - self.generation.donors.keys() if voted else self.left)
 
-    # ---- coming and going -----------------------------------------------------------------------
+    # ---- joining and leaving --------------------------------------------------------------------
 
-    def arrive(self, worker: VirtualWorker) -> None:
+    def arrive(self, worker: api.Worker) -> None:
         self.arrived[worker.number] = worker
         self._wait(worker)
         self.cluster.later(worker, CONNECT_TIMEOUT_S, lambda: worker.connect_timed_out(self))
@@ -54,8 +52,8 @@ class Room:
             for member in list(self.arrived.values()):
                 self._deliver(member, member.connected)
 
-    def leave(self, worker: VirtualWorker) -> None:
-        """The worker died or cut its connections: whoever waits for it may see that."""
+    def leave(self, worker: api.Worker) -> None:
+        """Remove a worker that died or closed its connections. Workers that wait for it may see a failure."""
         if worker.number not in self.arrived or worker.number in self.left:
             return
         self.left.add(worker.number)
@@ -65,24 +63,24 @@ class Room:
             if self.broken or number in self.receiving:
                 self._may_fail(self.arrived[number])
 
-    def fail_one(self, worker: VirtualWorker) -> None:
-        """A connection breaks though nobody died."""
+    def fail_one(self, worker: api.Worker) -> None:
+        """Break a worker's connection although no process died."""
         self._may_fail(worker, certain=True)
 
-    def _may_fail(self, worker: VirtualWorker, certain: bool = False) -> None:
+    def _may_fail(self, worker: api.Worker, certain: bool = False) -> None:
         if certain or self.cluster.chance(FAILURE_SEEN):
             token = worker.token
             self.cluster.later(worker, self.cluster.delay(0.05), lambda: worker.saw_failure(self, token))
 
-    def _wait(self, worker: VirtualWorker) -> None:
+    def _wait(self, worker: api.Worker) -> None:
         self.waiting[worker.number] = worker.token
         if self.broken:
             self._may_fail(worker)
 
-    def _deliver(self, worker: VirtualWorker, success: object) -> None:
+    def _deliver(self, worker: api.Worker, success: object) -> None:
         token = self.waiting.get(worker.number)
         if token is None:
-            return  # it saw a failure, or went away, before the others were there
+            return  # it failed or left before the others arrived
 
         def deliver() -> None:
             if worker.token != token or worker.number in self.left:
@@ -98,7 +96,7 @@ class Room:
 
     # ---- votes ----------------------------------------------------------------------------------
 
-    def vote(self, worker: VirtualWorker, vote: Vote) -> None:
+    def vote(self, worker: api.Worker, vote: Vote) -> None:
         self.votes[worker.number] = vote
         self._wait(worker)
         if len(self.votes) == len(self.generation.members):
@@ -109,11 +107,13 @@ class Room:
 
     # ---- collectives ----------------------------------------------------------------------------
 
-    def contribute(self, worker: VirtualWorker, kind: str, step: int, value: int = 0) -> None:
-        """`kind`: "gradients" or "gate" of `step`; a gate's result is the largest value."""
+    def contribute(self, worker: api.Worker, kind: str, step: int, value: int = 0) -> None:
+        """Contribute to the "gradients" or "gate" (commit barrier) collective of `step`. A barrier returns
+        the maximum.
+        """
         contributions = self.contributed.setdefault((kind, step), {})
         if worker.number in contributions:
-            raise Violation(f"worker {worker.number} computes step {step} twice in one generation")
+            raise Violation(f"worker {worker.number} computed step {step} twice in one generation")
         contributions[worker.number] = value
         self._wait(worker)
         if len(contributions) == len(self.generation.ranks):
@@ -121,31 +121,31 @@ class Room:
             for number in self.generation.ranks:
                 member = self.arrived[number]
                 if kind == "gate":
-                    self._deliver(member, lambda room, m=member: m.gate_passed(result))
+                    self._deliver(member, lambda communicator, m=member: m.barrier_passed(result))
                 else:
                     self._deliver(member, member.gradients_completed)
 
-    # ---- copies ---------------------------------------------------------------------------------
+    # ---- state transfers ------------------------------------------------------------------------
 
-    def serve(self, worker: VirtualWorker) -> None:
+    def serve(self, worker: api.Worker) -> None:
         self.serving[worker.number] = worker
         for target, sources in list(self.receiving.items()):
             if worker.number in sources:
                 self._copy(worker, self.arrived[target])
 
-    def receive(self, worker: VirtualWorker, sources: tuple[int, ...]) -> None:
+    def receive(self, worker: api.Worker, sources: tuple[int, ...]) -> None:
         self.receiving[worker.number] = sources
         self._wait(worker)
         ready = [number for number in sources if number in self.serving]
         if ready:
             self._copy(self.serving[ready[0]], worker)
 
-    def _copy(self, source: VirtualWorker, target: VirtualWorker) -> None:
+    def _copy(self, source: api.Worker, target: api.Worker) -> None:
         del self.receiving[target.number]
         token = target.token
 
         def whole() -> bool:
-            # A target that has complained meanwhile has given this copy up, as the trainer does.
+            # As in the trainer, a target that has reported a failure abandons the transfer.
             copying = target.machine.phase is WorkerPhase.RECEIVE
             return copying and target.token == token and target.number not in self.left
 

@@ -1,9 +1,9 @@
-"""A large job's month: the shipped controller's machine against failures at published rates, in virtual time.
+"""Simulates a month of a large job: the production controller state machine at published failure rates.
 
-Nodes are played whole: what the survivors of a failure do they all do alike, so each node reports for its
-workers as its agent would. Votes are counted by the shipped verdict over every rank. How often what fails is
-what was published of a training of 16,384 GPUs (Llama 3: 419 interruptions in 54 days, by cause); how long a
-repair or a recovery takes is an assumption, and a parameter.
+Workers are not simulated individually. All survivors of a failure behave alike, so each node reports for its
+workers as its agent would, and the production recovery planner counts the votes of all ranks. Failure rates
+and causes are those published for Llama 3 (16,384 GPUs, 419 interruptions in 54 days). Repair and recovery
+times are assumptions, given as parameters.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.recovery_plan import verdict
-from keepstep.sim.event_queue import Agenda
+from keepstep.sim.event_queue import EventQueue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.rates import CAUSES, DAY_S, FAILURES_PER_RANK_DAY
 
@@ -45,8 +45,11 @@ SETTLE_S = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Month:
-    """What is played. Times in seconds; `rate`: multiples of the published rate; a recovery takes `recovery_s`,
-    from the announcement to the first new step, a repair `repair_s` on average."""
+    """Simulation parameters, with times in seconds.
+
+    `rate` is a multiple of the published failure rate. `recovery_s` is the time from an announcement to the
+    first new step. `repair_s` is the mean repair time.
+    """
 
     ranks: int = 16_384
     spares: int = 64
@@ -63,7 +66,7 @@ class Month:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What came of it: incidents by cause, training time lost, and what it took to find out."""
+    """Simulation results: failures by cause, lost training time and the cost of the simulation itself."""
 
     failures: Counter[str]
     incidents: int
@@ -81,7 +84,7 @@ class Outcome:
 
 
 class MonthCluster:
-    """One run. Raises Violation when a promise is broken, or training does not go on."""
+    """One simulation run. Raises Violation if an invariant fails or training does not resume."""
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class MonthCluster:
         self.month = month
         self._say = say
         self._rng = Random(month.seed)
-        self._agenda = Agenda()
+        self._event_queue = EventQueue()
         self._machine = JobMachine(
             JobConfig(
                 world_size=month.ranks,
@@ -107,17 +110,17 @@ class MonthCluster:
         shards = tuple(f"shard {rank % max(1, month.ranks // month.replicas)}" for rank in range(month.ranks))
         self._shards = shards
         self._invariants = Invariants(shards)
-        self._living: dict[str, dict[int, int]] = {}  # node -> worker -> slot
-        self._home: dict[int, str] = {}
+        self._live_workers: dict[str, dict[int, int]] = {}  # node -> worker -> slot
+        self._node_of: dict[int, str] = {}
         self._nodes_made = 0
         self._generation: Generation | None = None
         self._generation_places: tuple[int, dict[int, int]] = (-1, {})  # its number; worker -> rank
         self._step = 0
-        self._trained_s = 0.0  # since when the present steps run
+        self._trained_s = 0.0  # start time of the current step
         self._stopped_s: float | None = None
-        self._alarm = 0
+        self._timer = 0
         self._end: EndJob | None = None
-        self._calm = False
+        self._faults_stopped = False
         self._broken: set[tuple[str, int]] = set()
         self._failures: Counter[str] = Counter()
         self._events = 0
@@ -132,17 +135,17 @@ class MonthCluster:
             self._join(month.slots)
         while not self._machine.state.setup_over:
             self._next("the job does not start")
-        start_s = self._agenda.now_s
-        self._agenda.after(self._until_failure_s(), self._fail)
-        while self._agenda.now_s < start_s + month.days * DAY_S:
-            self._next("nothing can happen any more")
-        # The faults stop; what is open must come to its end.
-        self._calm = True
-        until_s = self._agenda.now_s + SETTLE_S + month.start_s + month.recovery_s
+        start_s = self._event_queue.now_s
+        self._event_queue.after(self._until_failure_s(), self._fail)
+        while self._event_queue.now_s < start_s + month.days * DAY_S:
+            self._next("deadlock: no events are pending")
+        # Stop injecting faults. Any open incident must now close.
+        self._faults_stopped = True
+        until_s = self._event_queue.now_s + SETTLE_S + month.start_s + month.recovery_s
         while self._machine.state.incident is not None:
-            if self._agenda.now_s > until_s:
-                raise Violation(f"training does not go on: {self._machine.state.incident.reason}")
-            self._next("nothing can happen any more")
+            if self._event_queue.now_s > until_s:
+                raise Violation(f"training did not resume: {self._machine.state.incident.reason}")
+            self._next("deadlock: no events are pending")
         return Outcome(
             failures=self._failures,
             incidents=self._machine.state.incident_count,
@@ -156,28 +159,28 @@ class MonthCluster:
         )
 
     def _next(self, otherwise: str) -> None:
-        if not self._agenda.run_next():
+        if not self._event_queue.run_next():
             raise Violation(otherwise)
         if self._end is not None:
             raise Violation(f"the job ended with code {self._end.exit_code}: {self._end.reason}")
 
-    # ---- the controller's shell ---------------------------------------------------------------------
+    # ---- driving the controller ---------------------------------------------------------------------
 
-    def _hear(self, event: Event) -> None:
+    def _dispatch(self, event: Event) -> None:
         self._events += 1
         began_s = time.perf_counter()
-        actions = self._machine.step(event, self._agenda.now_s)
+        actions = self._machine.step(event, self._event_queue.now_s)
         took_s = time.perf_counter() - began_s
         if any(isinstance(action, Announce) and not action.generation.fresh for action in actions):
             self._slowest_s = max(self._slowest_s, took_s)
-        self._carry_out(actions)
-        due_s = self._machine.next_deadline_s(self._agenda.now_s)
-        self._alarm += 1
+        self._execute(actions)
+        due_s = self._machine.next_deadline_s(self._event_queue.now_s)
+        self._timer += 1
         if due_s is not None:
-            ticket = self._alarm
-            self._agenda.at(due_s, lambda: self._hear(Ticked()) if ticket == self._alarm else None)
+            timer_id = self._timer
+            self._event_queue.at(due_s, lambda: self._dispatch(Ticked()) if timer_id == self._timer else None)
 
-    def _carry_out(self, actions: Sequence[Action]) -> None:
+    def _execute(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
                 case Persist(kind="generation"):
@@ -186,56 +189,60 @@ class MonthCluster:
                     self._invariants.generation_announced(action.generation)
                     self._announced(action.generation)
                 case StartWorker():
-                    self._agenda.after(self.month.start_s, self._starter(action))
+                    self._event_queue.after(self.month.start_s, self._starter(action))
                 case StandBy():
-                    self._tell_parked(action.worker, "hot")
+                    self._report_idle(action.worker, "hot")
                 case KillWorker():
                     self._exit(action.worker, -9)
                 case EndJob():
                     self._end = action
                 case Log():
-                    self._say(f"{self._agenda.now_s / DAY_S:7.3f} d  {action.text}")
+                    self._say(f"{self._event_queue.now_s / DAY_S:7.3f} d  {action.text}")
 
     def _starter(self, order: StartWorker) -> Callable[[], None]:
         def start() -> None:
-            if order.node not in self._living:
+            if order.node not in self._live_workers:
                 return
-            self._living[order.node][order.worker] = order.slot
-            self._home[order.worker] = order.node
+            self._live_workers[order.node][order.worker] = order.slot
+            self._node_of[order.worker] = order.node
             if (order.node, order.slot) in self._broken:
-                self._hear(SpareChecked(worker=order.worker, ok=False, detail="its device does not compute"))
+                self._dispatch(
+                    SpareChecked(worker=order.worker, ok=False, detail="the device failed its compute check")
+                )
             else:
-                self._hear(WorkerIdle(worker=order.worker, readiness="warm"))
+                self._dispatch(WorkerIdle(worker=order.worker, readiness="warm"))
 
         return start
 
-    def _tell_parked(self, worker: int, readiness: str) -> None:
-        def parked() -> None:
-            if worker in self._home:
-                self._hear(WorkerIdle(worker=worker, readiness=readiness))
+    def _report_idle(self, worker: int, readiness: str) -> None:
+        def idle() -> None:
+            if worker in self._node_of:
+                self._dispatch(WorkerIdle(worker=worker, readiness=readiness))
 
-        self._agenda.after(self.month.recovery_s, parked)
+        self._event_queue.after(self.month.recovery_s, idle)
 
     # ---- nodes --------------------------------------------------------------------------------------
 
     def _join(self, slots: int) -> None:
         number, self._nodes_made = self._nodes_made, self._nodes_made + 1
         node = f"node{number}"
-        self._living[node] = {}
+        self._live_workers[node] = {}
         labels = {"rack": f"rack{number // 16}"}
-        self._agenda.after(
+        self._event_queue.after(
             0.0,
-            lambda: self._hear(AgentJoined(node=node, slots=slots, labels=labels, peer=f"10.0.0.1:{number}")),
+            lambda: self._dispatch(
+                AgentJoined(node=node, slots=slots, labels=labels, peer=f"10.0.0.1:{number}")
+            ),
         )
 
     def _exit(self, worker: int, status: int | None) -> None:
-        node = self._home.pop(worker, None)
+        node = self._node_of.pop(worker, None)
         if node is None:
             return
-        del self._living[node][worker]
-        self._agenda.after(
+        del self._live_workers[node][worker]
+        self._event_queue.after(
             0.001,
-            lambda: self._hear(
+            lambda: self._dispatch(
                 WorkerExited(worker=worker, status=status, step=self._step, published=self._published)
             ),
         )
@@ -246,38 +253,40 @@ class MonthCluster:
 
     def _announced(self, generation: Generation) -> None:
         if self._generation is not None and generation.number <= self._generation.number:
-            return  # said again for somebody who came back
-        self._account()
+            return  # repeated for an agent that reconnected
+        self._advance_steps()
         self._generation = generation
-        self._stopped_s = self._stopped_s if self._stopped_s is not None else self._agenda.now_s
-        self._agenda.after(self.month.recovery_s, lambda: self._enter(generation))
+        self._stopped_s = self._stopped_s if self._stopped_s is not None else self._event_queue.now_s
+        self._event_queue.after(self.month.recovery_s, lambda: self._enter(generation))
 
-    def _account(self) -> None:
-        """Steps that went on since the last look."""
+    def _advance_steps(self) -> None:
+        """Advance the step count by the steps completed since the last call."""
         if self._stopped_s is None:
-            whole = int((self._agenda.now_s - self._trained_s) / self.month.step_s)
+            whole = int((self._event_queue.now_s - self._trained_s) / self.month.step_s)
             self._step += whole
             self._trained_s += whole * self.month.step_s
 
     def _enter(self, generation: Generation) -> None:
-        """All members of the generation vote, and go on; unless one of them died, or another one counts by now."""
-        if self._generation is not generation or any(w not in self._home for w in generation.members):
+        """Have all members vote and resume, unless one has died or a newer generation exists."""
+        if self._generation is not generation or any(w not in self._node_of for w in generation.members):
             return
         number = generation.number
         if not generation.fresh and not self._vote(generation):
             return
         self._step += 1 if not generation.fresh else self._machine.config.setup_steps
-        for node, workers in list(self._living.items()):
+        for node, workers in list(self._live_workers.items()):
             members = [worker for worker in workers if worker in self._places(generation)]
             if members and generation.fresh:
                 steps = dict.fromkeys(members, self._step)
-                self._hear(NodeProgressed(node=node, generation=number, published=self._step, steps=steps))
+                self._dispatch(
+                    NodeProgressed(node=node, generation=number, published=self._step, steps=steps)
+                )
             elif members:
-                back = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
-                self._hear(joined(node, back))
-        self._trained_s = self._agenda.now_s
+                resumed = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
+                self._dispatch(joined(node, resumed))
+        self._trained_s = self._event_queue.now_s
         if self._stopped_s is not None and not generation.fresh:
-            self._stalled_s += self._agenda.now_s - self._stopped_s
+            self._stalled_s += self._event_queue.now_s - self._stopped_s
         self._stopped_s = None
 
     def _places(self, generation: Generation) -> dict[int, int]:
@@ -287,7 +296,9 @@ class MonthCluster:
         return self._generation_places[1]
 
     def _vote(self, generation: Generation) -> bool:
-        """Survivors hold the step that all published, a replacement nothing. False: no live copy is left."""
+        """Vote with the published step for survivors and no state for replacements. Return False if no
+        replica is left.
+        """
         places, number = self._places(generation), generation.number
         before = self._invariants.maps[number - 1]
         old = set(before.ranks)
@@ -306,12 +317,12 @@ class MonthCluster:
         found = verdict(votes)
         if found.target != self._step:
             return self._no_copy_left(generation, found)
-        for node, workers in self._living.items():
-            told: dict[Course, list[Event]] = {}
+        for node, workers in self._live_workers.items():
+            by_course: dict[Course, list[Event]] = {}
             for worker in workers:
                 if worker in places:
                     course = found.courses[worker]
-                    told.setdefault(course, []).append(
+                    by_course.setdefault(course, []).append(
                         RecoveryPlanned(
                             worker=worker,
                             generation=number,
@@ -322,14 +333,14 @@ class MonthCluster:
                             vote_s=0.1,
                         )
                     )
-            for course, verdicts in told.items():
-                self._hear(joined(node, verdicts))
+            for course, plans in by_course.items():
+                self._dispatch(joined(node, plans))
                 if course is Course.RECEIVE:
-                    for one in verdicts:
-                        assert isinstance(one, RecoveryPlanned)
-                        self._hear(
+                    for item in plans:
+                        assert isinstance(item, RecoveryPlanned)
+                        self._dispatch(
                             StateReceived(
-                                worker=one.worker,
+                                worker=item.worker,
                                 generation=number,
                                 transfer_s=1.0,
                                 bytes=1 << 34,
@@ -340,7 +351,8 @@ class MonthCluster:
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         raise Violation(
-            f"generation {generation.number} goes to step {found.target}, and {self._step} are held"
+            f"generation {generation.number} recovers to step {found.target}, but the survivors hold "
+            f"step {self._step}"
         )
 
     # ---- failures -----------------------------------------------------------------------------------
@@ -350,35 +362,35 @@ class MonthCluster:
         return self._rng.expovariate(month.ranks * FAILURES_PER_RANK_DAY * month.rate / DAY_S)
 
     def _fail(self) -> None:
-        if self._calm:
+        if self._faults_stopped:
             return
-        self._account()
+        self._advance_steps()
         state = self._machine.state
         self._least_spares = min(self._least_spares, len(state.spares()))
         name, kind, _ = self._rng.choices(CAUSES, [weight for _, _, weight in CAUSES])[0]
         generation = self._generation
         assert generation is not None
         worker = self._rng.choice(generation.ranks)
-        if worker in self._home:
+        if worker in self._node_of:
             self._failures[name] += 1
-            self._befall(kind, name, worker, generation)
-        self._agenda.after(self._until_failure_s(), self._fail)
+            self._inject(kind, name, worker, generation)
+        self._event_queue.after(self._until_failure_s(), self._fail)
 
-    def _befall(self, kind: str, name: str, worker: int, generation: Generation) -> None:
+    def _inject(self, kind: str, name: str, worker: int, generation: Generation) -> None:
         if self._stopped_s is None:
-            self._stopped_s = self._agenda.now_s
-        node = self._home[worker]
+            self._stopped_s = self._event_queue.now_s
+        node = self._node_of[worker]
         match kind:
             case "process":
                 self._exit(worker, -11)
-            case "device":  # whoever is started there finds that it does not compute
-                self._broken.add((node, self._living[node][worker]))
+            case "device":  # later workers on this slot fail the spare check
+                self._broken.add((node, self._live_workers[node][worker]))
                 self._exit(worker, -6)
                 self._repair(1)
             case "hang":
-                self._hear(WorkerSuspected(worker=worker, reason=name, published=self._published))
+                self._dispatch(WorkerSuspected(worker=worker, reason=name, published=self._published))
             case "link":
-                self._hear(
+                self._dispatch(
                     FailureReported(
                         worker=worker,
                         generation=generation.number,
@@ -388,13 +400,13 @@ class MonthCluster:
                     )
                 )
             case "node":
-                slots = len(self._living[node])
-                for one in list(self._living.pop(node)):
-                    del self._home[one]
-                self._hear(AgentLost(node=node, reason=name))
+                slots = len(self._live_workers[node])
+                for item in list(self._live_workers.pop(node)):
+                    del self._node_of[item]
+                self._dispatch(AgentLost(node=node, reason=name))
                 self._repair(slots)
 
     def _repair(self, slots: int) -> None:
-        """What failed, or its successor, joins again some time later."""
+        """Schedule the repaired or replaced hardware to join as a new node."""
         repair_s = self._rng.expovariate(1 / self.month.repair_s)
-        self._agenda.after(repair_s, lambda: self._join(slots))
+        self._event_queue.after(repair_s, lambda: self._join(slots))

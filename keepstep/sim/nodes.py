@@ -1,12 +1,12 @@
-"""What befalls whole nodes: machines that die, networks that are cut and heal, agents that are restarted.
+"""Node-level faults: machine failures, network partitions and agent restarts.
 
-What the controller's shell would see of it is told to the core: broken connections, silence, probes.
+The core receives the events that the real controller would produce: disconnects, missed heartbeats and probe
+results.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from keepstep.core.actions import Probe
 from keepstep.core.detection.heartbeats import ASKING_S
@@ -19,33 +19,30 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 
-if TYPE_CHECKING:
-    from keepstep.sim.cluster import Cluster
-    from keepstep.sim.virtual_worker import VirtualWorker
-
-SILENCE_TOLD_S = 1.0
+HEARTBEAT_TIMEOUT_S = 1.0
 VICTIM = "n1"
 
 
-class Reach:
-    """Which nodes the controller and the other nodes reach at this moment."""
+class Reachability:
+    """Tracks which nodes are currently reachable from the controller and the other nodes."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: api.Cluster) -> None:
         self._cluster = cluster
         self.cut: set[str] = set()
         self._held: dict[str, list[Callable[[], None]]] = {}
 
     def away(self, node: str) -> bool:
-        """Whether the agent of a living node is being restarted: what is for it or from it waits."""
+        """Return whether a live node's agent is restarting, in which case its messages are held."""
         return node in self._held
 
-    def hold(self, node: str, errand: Callable[[], None]) -> None:
-        self._held[node].append(errand)
+    def hold(self, node: str, callback: Callable[[], None]) -> None:
+        self._held[node].append(callback)
 
     def outcome(self, node: str) -> str:
-        """What a probe of the node finds."""
+        """Return the result of probing the node."""
         if node in self.cut:
             return "silent"
         if node not in self._cluster.channels:
@@ -55,12 +52,14 @@ class Reach:
     def leave(self, node: str) -> None:
         self._held.setdefault(node, [])
 
-    def come_back(self, node: str) -> list[Callable[[], None]]:
+    def reconnect(self, node: str) -> list[Callable[[], None]]:
         return self._held.pop(node, [])
 
 
-def page_published(cluster: Cluster, worker: VirtualWorker) -> int:
-    """The newest published step over the pages of a worker's node, of workers of one world only."""
+def published_step(cluster: api.Cluster, worker: api.Worker) -> int:
+    """Return the latest published step among the workers on this worker's node that share its fresh
+    generation.
+    """
     if worker.machine.generation is None:
         return 0
     world_of = cluster.invariants.world_of
@@ -74,107 +73,107 @@ def page_published(cluster: Cluster, worker: VirtualWorker) -> int:
     )
 
 
-def can_be_lost(cluster: Cluster) -> bool:
+def can_be_lost(cluster: api.Cluster) -> bool:
     return VICTIM in cluster.channels and not any(w.finished for w in cluster.workers.values())
 
 
-def of_victim(cluster: Cluster) -> list[VirtualWorker]:
+def victim_workers(cluster: api.Cluster) -> list[api.Worker]:
     return [w for w in cluster.workers.values() if w.alive and w.node == VICTIM]
 
 
-def lose_node(cluster: Cluster) -> None:
-    """The machine dies: agent and workers at once, every connection breaks."""
+def lose_node(cluster: api.Cluster) -> None:
+    """Kill the machine: its agent and workers die together, and all connections break."""
     if not can_be_lost(cluster):
         return
-    cluster.tell(f"*** node {VICTIM} is lost")
+    cluster.log(f"*** node {VICTIM} is lost")
     del cluster.channels[VICTIM]
-    cluster.reach.come_back(VICTIM)
-    for worker in of_victim(cluster):
+    cluster.reachability.reconnect(VICTIM)
+    for worker in victim_workers(cluster):
         cluster.exit(worker, -9)
     cluster.fills.lose(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
+    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
 
-def cut_node(cluster: Cluster) -> None:
-    """Its network is cut: everybody lives, nobody hears anybody; later it may heal."""
-    if not can_be_lost(cluster) or cluster.reach.away(VICTIM):
+def partition_node(cluster: api.Cluster) -> None:
+    """Partition the node: its processes keep running but cannot communicate. The partition heals later."""
+    if not can_be_lost(cluster) or cluster.reachability.away(VICTIM):
         return
-    cluster.tell(f"*** the network of {VICTIM} is cut")
+    cluster.log(f"*** {VICTIM} is partitioned from the network")
     channel = cluster.channels.pop(VICTIM)
-    cluster.reach.cut.add(VICTIM)
-    for worker in of_victim(cluster):
-        if worker.room is not None:
-            worker.room.leave(worker)
-            worker.room.fail_one(worker)
-    began_s = cluster.agenda.now_s
+    cluster.reachability.cut.add(VICTIM)
+    for worker in victim_workers(cluster):
+        if worker.communicator is not None:
+            worker.communicator.leave(worker)
+            worker.communicator.fail_one(worker)
+    began_s = cluster.event_queue.now_s
     heals_s = cluster.delay(20.0)
 
-    def doubted() -> None:
-        if VICTIM in cluster.reach.cut and cluster.end is None:
-            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.agenda))
+    def heartbeat_late() -> None:
+        if VICTIM in cluster.reachability.cut and cluster.end is None:
+            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.event_queue))
 
-    def still_silent() -> None:
-        if VICTIM in cluster.reach.cut and cluster.end is None:
-            event = HeartbeatMissed(node=VICTIM, silent_s=cluster.agenda.now_s - began_s)
-            cluster.deliver(event, Channel(cluster.agenda))
-            cluster.agenda.after(SILENCE_TOLD_S, still_silent)
+    def heartbeat_missed() -> None:
+        if VICTIM in cluster.reachability.cut and cluster.end is None:
+            event = HeartbeatMissed(node=VICTIM, silent_s=cluster.event_queue.now_s - began_s)
+            cluster.deliver(event, Channel(cluster.event_queue))
+            cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
 
     def heal() -> None:
-        cluster.tell(f"the network of {VICTIM} is there again")
-        cluster.reach.cut.discard(VICTIM)
+        cluster.log(f"the network partition of {VICTIM} heals")
+        cluster.reachability.cut.discard(VICTIM)
         cluster.channels[VICTIM] = channel
-        cluster.reach.leave(VICTIM)
-        _join_again(cluster)
+        cluster.reachability.leave(VICTIM)
+        _rejoin(cluster)
 
-    cluster.agenda.after(SILENCE_TOLD_S - ASKING_S, doubted)
-    cluster.agenda.after(SILENCE_TOLD_S, still_silent)
-    cluster.agenda.after(heals_s, heal)
+    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S - ASKING_S, heartbeat_late)
+    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
+    cluster.event_queue.after(heals_s, heal)
 
 
-def restart_agent(cluster: Cluster) -> None:
-    """The agent dies and comes back; its workers live on, and what was said meanwhile waited."""
-    if VICTIM not in cluster.channels or cluster.reach.away(VICTIM):
+def restart_agent(cluster: api.Cluster) -> None:
+    """Restart the agent. Its workers keep running, and their messages are held until it reconnects."""
+    if VICTIM not in cluster.channels or cluster.reachability.away(VICTIM):
         return
-    cluster.tell(f"*** the agent of {VICTIM} dies")
-    cluster.fills.lose(VICTIM)  # none outlives its agent
-    cluster.reach.leave(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.agenda))
+    cluster.log(f"*** the agent of {VICTIM} dies")
+    cluster.fills.lose(VICTIM)  # backfill jobs die with their agent
+    cluster.reachability.leave(VICTIM)
+    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
-    def come_back() -> None:
-        if not cluster.reach.away(VICTIM) or VICTIM not in cluster.channels:
+    def reconnect() -> None:
+        if not cluster.reachability.away(VICTIM) or VICTIM not in cluster.channels:
             return
-        cluster.tell(f"the agent of {VICTIM} is back")
-        _join_again(cluster)
+        cluster.log(f"the agent of {VICTIM} has restarted")
+        _rejoin(cluster)
 
-    cluster.agenda.after(0.05 + cluster.delay(2.0), come_back)
+    cluster.event_queue.after(0.05 + cluster.delay(2.0), reconnect)
 
 
-def _join_again(cluster: Cluster) -> None:
-    """The new connection counts from the moment at which the core hears of it."""
+def _rejoin(cluster: api.Cluster) -> None:
+    """Reconnect the agent. The connection takes effect when the core receives its hello."""
     hello = joined(cluster, VICTIM)
 
-    def heard() -> None:
-        if VICTIM not in cluster.channels or not cluster.reach.away(VICTIM):
+    def arrived() -> None:
+        if VICTIM not in cluster.channels or not cluster.reachability.away(VICTIM):
             return
-        held = cluster.reach.come_back(VICTIM)
-        cluster.hear(hello)
-        parked_again(cluster, VICTIM)
-        for errand in held:
-            errand()
+        held = cluster.reachability.reconnect(VICTIM)
+        cluster.dispatch(hello)
+        resend_idle(cluster, VICTIM)
+        for callback in held:
+            callback()
 
-    cluster.channels[VICTIM].send(cluster.delay(0.01), heard)
+    cluster.channels[VICTIM].send(cluster.delay(0.01), arrived)
 
 
-def parked_again(cluster: Cluster, node: str) -> None:
-    """What an agent says after its hello: who waits for a rank there."""
+def resend_idle(cluster: api.Cluster, node: str) -> None:
+    """Resend a node's idle workers, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
-        parked = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
-        if parked and worker.node == node:
-            cluster.hear(WorkerIdle(worker=worker.number, readiness=worker.readiness))
+        idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
+        if idle and worker.node == node:
+            cluster.dispatch(WorkerIdle(worker=worker.number, readiness=worker.readiness))
 
 
-def joined(cluster: Cluster, node: str) -> AgentJoined:
-    """What a node's agent says when it connects."""
+def joined(cluster: api.Cluster, node: str) -> AgentJoined:
+    """Build the event that a node's agent causes when it connects."""
     here = [worker for worker in cluster.workers.values() if worker.node == node]
     return AgentJoined(
         node=node,
@@ -187,11 +186,11 @@ def joined(cluster: Cluster, node: str) -> AgentJoined:
     )
 
 
-def answer_probe(cluster: Cluster, probe: Probe) -> None:
-    """A node tries to reach another one, and says what it found."""
-    if probe.by not in cluster.channels or cluster.reach.away(probe.by):
+def answer_probe(cluster: api.Cluster, probe: Probe) -> None:
+    """Execute a probe from one node to another, and report the result."""
+    if probe.by not in cluster.channels or cluster.reachability.away(probe.by):
         return
-    outcome = cluster.reach.outcome(probe.node)
+    outcome = cluster.reachability.outcome(probe.node)
     takes_s = probe.timeout_s if outcome == "silent" else cluster.delay(0.01)
     event = ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome)
-    cluster.agenda.after(takes_s, lambda: cluster.deliver(event, Channel(cluster.agenda)))
+    cluster.event_queue.after(takes_s, lambda: cluster.deliver(event, Channel(cluster.event_queue)))

@@ -98,7 +98,7 @@ def test_migration_with_a_precopy_needs_no_full_transfer(lane: Lane) -> None:
 
 
 def test_host_memory_is_far_below_the_state_size(stub: Lane) -> None:
-    script = Path(__file__).parents[2] / "benchmarks" / "transfer_memory.py"
+    script = Path(__file__).parents[2] / "benchmarks" / "workloads" / "transfer_memory.py"
     output = subprocess.check_output([sys.executable, script, "--state-mb", "512"], timeout=200)
     sizes_mb = [size for roles in json.loads(output).values() for size in roles.values()]
     assert len(sizes_mb) == 4 and max(sizes_mb) < 64
@@ -143,7 +143,7 @@ def test_nccl_copy_ends_on_timeout_cancellation_error_and_peer_death(stub: Lane)
     stub.spawn(copy_with_faults, ranks=2)
 
 
-def lend_and_fingerprint() -> None:
+def serve_and_fingerprint() -> None:
     model = torch.nn.Linear(1000, 1001, device="cuda")
     model.register_buffer("strided", torch.rand(8, 6, device="cuda").bfloat16()[:, ::2])
     protected, sent = Protected(), []
@@ -182,5 +182,5 @@ def lend_and_fingerprint() -> None:
     assert sums_of(session) != proof and digests(tensors) != fingerprints
 
 
-def test_lending_and_fingerprints_copy_no_state_to_the_host(stub: Lane) -> None:
-    stub.spawn(lend_and_fingerprint)
+def test_serving_and_fingerprinting_copy_no_state_to_the_host(stub: Lane) -> None:
+    stub.spawn(serve_and_fingerprint)

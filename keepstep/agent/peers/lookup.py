@@ -1,7 +1,7 @@
-"""What a replacement asks for, wherever in the cluster it lies: the record that fits, or the rank's journal.
+"""Finds the state record or replay log that a replacement needs, anywhere in the cluster.
 
-This node's own memory first; then all other agents at once, one deadline for all of them. The best answer
-wins, by the same order wherever it lies. It stops early when nothing better can come.
+The lookup checks this node first, then queries all other agents in parallel under one deadline. Results are
+ranked the same way regardless of location, and the search stops early once no better result is possible.
 """
 
 from __future__ import annotations
@@ -13,46 +13,48 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.agent.peers.rank_state import Found, Records
-from keepstep.agent.peers.replay_logs import Journals
+from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
+from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.workers.membership import Announcements
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
 
 DEADLINE_S = 1.0
-# After the first record that fits: a living agent answers within milliseconds, a lost node never does.
+# How long to keep waiting after the first match. A live agent replies within milliseconds, a lost node never.
 GRACE_S = 0.25
 MAX_CALLS = 64
 
 
-class Fetching:
-    """Answers one node's workers. `node` is this node's name."""
+class StateLookup:
+    """Serves the Fetch requests of this node's workers."""
 
     def __init__(
         self,
         node: str,
         token: str,
         announcements: Announcements,
-        records: Records,
-        journals: Journals,
+        records: LocalRecords,
+        replay_logs: ReplayLogs,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._node = node
         self._token = token
         self._announcements = announcements
         self._records = records
-        self._journals = journals
+        self._replay_logs = replay_logs
         self._tls = tls
         self._calls = asyncio.Semaphore(MAX_CALLS)
 
     async def fetch(self, worker: int, fetch: Fetch, own_address: str = "") -> Fetched:
-        """The answer to `worker`; `detail` tells what a record is and where it lay, or why there is none."""
+        """Return the reply for `worker`. Its `detail` describes the record and its location, or why none was
+        found.
+        """
         if fetch.what == "journal":
-            return await self._journal(fetch)
+            return await self._replay_log(fetch)
         search = _Search(self._records.find(fetch.rank, fetch.lineage), set(self._records.steps(fetch.rank)))
-        predecessor = next((w for w in self._announcements.players(fetch.rank) if w != worker), None)
+        predecessor = next((w for w in self._announcements.rank_history(fetch.rank) if w != worker), None)
         if not search.ended(predecessor):
-            async for node, answer in self._ask_all(self._question(fetch), search.successful):
+            async for node, answer in self._ask_all(self._peer_request(fetch), search.successful):
                 search.take(node, answer)
                 if search.ended(predecessor):
                     break
@@ -62,21 +64,21 @@ class Fetching:
         holder = self._others().get(best.node, own_address) if digests_of(best.data) else ""
         return Fetched(request=fetch.request, data=best.data, detail=best.describe(), holder=holder)
 
-    async def _journal(self, fetch: Fetch) -> Fetched:
+    async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
-        data = self._journals.get(fetch.rank, whole=whole)
+        data = self._replay_logs.get(fetch.rank, whole=whole)
         if data is None:
-            async for _, answer in self._ask_all(self._question(fetch), lambda: False):
+            async for _, answer in self._ask_all(self._peer_request(fetch), lambda: False):
                 if answer is not None and answer.data is not None:
                     data = answer.data
-                    self._journals.adopt(fetch.rank, data, whole=whole)
+                    self._replay_logs.adopt(fetch.rank, data, whole=whole)
                     break
-        detail = "" if data is not None else f"no journal of rank {fetch.rank} is kept on this node"
+        detail = "" if data is not None else f"no replay log of rank {fetch.rank} is stored on this node"
         if data is None and self._others():
-            detail = f"no journal of rank {fetch.rank} is kept on any node"
+            detail = f"no replay log of rank {fetch.rank} is stored on any node"
         return Fetched(request=fetch.request, data=data, detail=detail)
 
-    def _question(self, fetch: Fetch) -> PeerFetch:
+    def _peer_request(self, fetch: Fetch) -> PeerFetch:
         return PeerFetch(
             what=fetch.what,
             rank=fetch.rank,
@@ -85,7 +87,7 @@ class Fetching:
         )
 
     def _others(self) -> Mapping[str, str]:
-        """The other agents, by node; those that keep records first."""
+        """Return the other agents' addresses by node, backup nodes first."""
         newest = self._announcements.newest
         if newest is None:
             return {}
@@ -94,13 +96,11 @@ class Fetching:
         return dict(sorted(others, key=lambda item: (item[0] not in keepers, item[0])))
 
     async def _ask_all(
-        self, question: PeerFetch, satisfied: Callable[[], bool]
+        self, request: PeerFetch, satisfied: Callable[[], bool]
     ) -> AsyncIterator[tuple[str, PeerFetched | None]]:
-        """Every other agent's answer as it comes, None for one that gives none; ends at the deadline."""
+        """Yield each agent's reply as it arrives, or None for an agent that fails or misses the deadline."""
         deadline_s = time.monotonic() + DEADLINE_S
-        tasks = {
-            asyncio.create_task(self._ask(peer, question)): node for node, peer in self._others().items()
-        }
+        tasks = {asyncio.create_task(self._ask(peer, request)): node for node, peer in self._others().items()}
         waiting, in_grace = set(tasks), False
         try:
             while waiting:
@@ -122,49 +122,51 @@ class Fetching:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask(self, peer: str, question: PeerFetch) -> PeerFetched | None:
+    async def _ask(self, peer: str, request: PeerFetch) -> PeerFetched | None:
         try:
             async with self._calls:
                 answer = await call(
-                    peer, question, token=self._token, node=self._node, timeout_s=DEADLINE_S, tls=self._tls
+                    peer, request, token=self._token, node=self._node, timeout_s=DEADLINE_S, tls=self._tls
                 )
         except CALL_FAILURES:
             return None
         return answer if isinstance(answer, PeerFetched) else None
 
     def _explain(self, fetch: Fetch, search: _Search) -> str:
-        if not self._announcements.players(fetch.rank):
-            return f"rank {fetch.rank} was never played in this world"
+        if not self._announcements.rank_history(fetch.rank):
+            return f"no worker has run rank {fetch.rank} since the last full start"
         where = "on any node" if self._others() else "on this node"
-        kept = f"kept are steps {sorted(search.steps)}" if search.steps else f"none is kept {where}"
-        unheard = f" (no answer from {', '.join(sorted(search.silent))})" if search.silent else ""
-        lineage = fetch.lineage or "of the start"
-        return f"no record of rank {fetch.rank} fits the lineage {lineage}: {kept}{unheard}"
+        stored = f"stored steps are {sorted(search.steps)}" if search.steps else f"none is stored {where}"
+        missing_replies = (
+            f" (no reply from {', '.join(sorted(search.unresponsive))})" if search.unresponsive else ""
+        )
+        lineage = fetch.lineage or "(initial)"
+        return f"no state record of rank {fetch.rank} matches lineage {lineage}: {stored}{missing_replies}"
 
 
 @dataclass
 class _Search:
-    """The best record so far, and what else was seen."""
+    """The best record so far, the steps seen and the nodes that did not reply."""
 
-    best: Found | None
+    best: RecordMatch | None
     steps: set[int]
-    silent: list[str] = field(default_factory=list)
+    unresponsive: list[str] = field(default_factory=list)
 
     def successful(self) -> bool:
         return self.best is not None
 
     def ended(self, predecessor: int | None) -> bool:
-        """Whether the best is all that the asking worker's predecessor can have left anywhere."""
+        """Return whether the best record is the predecessor's final one, so that no better one can exist."""
         return self.best is not None and self.best.final and self.best.worker == predecessor
 
     def take(self, node: str, answer: PeerFetched | None) -> None:
         if answer is None:
-            self.silent.append(node)
+            self.unresponsive.append(node)
             return
         self.steps.update(answer.steps)
         if answer.data is None:
             return
-        found = Found(
+        found = RecordMatch(
             kind=answer.kind,
             step=answer.step,
             worker=answer.worker,

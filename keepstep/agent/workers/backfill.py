@@ -1,13 +1,11 @@
-"""Fill jobs of this node: other people's commands on slots of idle spares, and the proof that they have left.
+"""Runs backfill jobs on the slots of idle spares and verifies that they have exited.
 
-A command runs in a session of its own, at the lowest priority, with the slot's device and its own log. It counts
-as gone when no process that was started with its mark is left, whatever group or session that has made for
-itself, and when the driver of its GPU counts none of them any more. It does not outlive its agent: what one that was
-killed leaves behind a guardian ends.
+A command runs in its own session at the lowest priority, with the slot's device and its own log. It has
+exited once no process with its environment marker is left, in any group or session, and the GPU driver lists
+none of them. The driver frees a process's memory only when it stops listing it. That check is skipped without
+an NVIDIA driver, and has no effect in a container where the driver reports host PIDs.
 
-Whether NVIDIA's driver still counts an ended process on a GPU: its memory is free when the driver has cleared it away.
-
-Without a driver, or in a container where it names processes by the numbers of the host, there is nothing to wait for.
+If the agent is killed, a guardian process kills the backfill jobs.
 """
 
 from __future__ import annotations
@@ -26,36 +24,36 @@ from typing import Any
 
 from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import procfs
-from keepstep.agent.workers.environment import fill_environment
+from keepstep.agent.workers.environment import backfill_environment
 from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
 
-LOOK_S = 0.02
-ANSWER_S = 2.0  # for the driver's answer itself
+POLL_INTERVAL_S = 0.02
+DRIVER_TIMEOUT_S = 2.0  # extra time for the driver to respond
 
 
-def await_cleared(device: str, ended: Collection[int], limit_s: float) -> str:
-    """Wait until none of these processes is on `device`. Why they may still be there in the end; "": they are not.
+def wait_until_gpu_free(device: str, ended: Collection[int], limit_s: float) -> str:
+    """Wait until `device` lists none of these processes. Return "" on success, or else the reason.
 
-    `device`: a number or a UUID, as in CUDA_VISIBLE_DEVICES.
+    `device` is an index or a UUID, as in CUDA_VISIBLE_DEVICES.
     """
-    left = {"its driver does not answer"}
-    # A driver that hangs must not take along who waits for it.
-    asking = threading.Thread(target=_ask, args=(device, set(ended), limit_s, left), daemon=True)
-    asking.start()
-    asking.join(limit_s + ANSWER_S)
+    left = {"the driver does not respond"}
+    # Use a thread so that a hung driver cannot block the caller.
+    thread = threading.Thread(target=_query_driver, args=(device, set(ended), limit_s, left), daemon=True)
+    thread.start()
+    thread.join(limit_s + DRIVER_TIMEOUT_S)
     return "".join(left)
 
 
-def _ask(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
-    counted = _still_there(device, ended, limit_s)
+def _query_driver(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
+    remaining = _remaining_pids(device, ended, limit_s)
     left.clear()
-    if counted:
-        left.add(f"its driver still counts processes {', '.join(map(str, counted))} there")
+    if remaining:
+        left.add(f"the driver still lists processes {', '.join(map(str, remaining))}")
 
 
-def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
+def _remaining_pids(device: str, ended: set[int], limit_s: float) -> list[int]:
     try:
         import pynvml as nvml
     except ImportError:
@@ -74,7 +72,7 @@ def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
             listed = {one.pid for one in nvml.nvmlDeviceGetComputeRunningProcesses(handle)}
             if not (left := sorted(listed & ended)) or time.monotonic() >= until_s:
                 return left
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
     except nvml.NVMLError:
         return []
     finally:
@@ -82,10 +80,10 @@ def _still_there(device: str, ended: set[int], limit_s: float) -> list[int]:
 
 
 DEFAULT_GRACE_S = 5.0
-REMEMBERED = 64  # ends that are told again when the connection was lost
-CANNOT_RUN_STATUS = 127  # as a shell says it
+MAX_RESENT_EXITS = 64  # exits kept for resending after a reconnect
+CANNOT_RUN_STATUS = 127  # same status as a shell
 SWEEP_INTERVAL_S = 0.01
-DEVICE_LIMIT_S = 5.0  # for the driver, once the processes are gone
+DEVICE_LIMIT_S = 5.0  # wait for the driver after the processes have exited
 LOWEST_PRIORITY = 19
 
 log = logging.getLogger(__name__)
@@ -93,9 +91,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class _Run:
-    """One start of a command. `kill_at_s`: until then those that it has started may end by themselves.
+    """One run of a backfill job.
 
-    `device`: as CUDA names it; `seen`: those of its processes that are known.
+    `device` is its CUDA device and `seen` holds its known PIDs. Its children may exit by themselves until
+    `kill_at_s`.
     """
 
     fill: int
@@ -104,55 +103,58 @@ class _Run:
     process: Process
     device: str
     seen: set[int] = field(default_factory=set)
-    told_s: float | None = None
+    stop_requested_s: float | None = None
     kill_at_s: float = 0.0
 
 
-class Fills:
-    """The table of runs. `send(event)` tells the controller."""
+class BackfillRunner:
+    """Manages this node's backfill runs. `send(event)` notifies the controller."""
 
     def __init__(self, run_dir: Path, send: Callable[[BackfillEnded], None]) -> None:
         self._run_dir = run_dir
         self._send = send
         self._grace_s = DEFAULT_GRACE_S
-        self._pages: Path | None = None
+        self._segments: Path | None = None
         self._guarded = False
         self._guardian: Guardian | None = None
-        self._leaving = False
+        self._shutting_down = False
         self._runs: dict[int, _Run] = {}
         self._ended: dict[int, BackfillEnded] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def begin(self, page_dir: Path, grace_s: float, *, guarded: bool) -> None:
-        """The job is known. `grace_s`: between SIGTERM and SIGKILL; `guarded`: users of `page_dir` have a
-        guardian already."""
-        self._pages = page_dir / "fill"  # what carries its mark ends with the users of the page folder
+    def begin(self, segment_dir: Path, grace_s: float, *, guarded: bool) -> None:
+        """Configure the runner for a job.
+
+        `grace_s` is the delay between SIGTERM and SIGKILL. `guarded` says that `segment_dir` already has a
+        guardian.
+        """
+        self._segments = segment_dir / "fill"  # so that the directory's cleanup also kills backfill jobs
         self._grace_s, self._guarded = grace_s, guarded
 
     @property
-    def known(self) -> dict[int, int]:
-        """The run of each fill job of whose end the controller has heard or will hear."""
+    def reported_runs(self) -> dict[int, int]:
+        """The latest run of each backfill job whose exit has been or will be reported."""
         return {event.fill: event.run for event in self._ended.values()} | {
             run.fill: run.run for run in self._runs.values()
         }
 
-    def tell_again(self) -> None:
-        """The connection was lost, and what was said last perhaps with it."""
+    def resend(self) -> None:
+        """Resend recent exits, which may have been lost with the connection."""
         for event in self._ended.values():
             self._send(event)
 
-    def carry_out(self, action: StartBackfill | StopBackfill) -> None:
-        """Start or end one. A start is ignored while the node is being left."""
+    def execute(self, action: StartBackfill | StopBackfill) -> None:
+        """Start or stop a backfill job. Starts are ignored during shutdown."""
         if isinstance(action, StopBackfill):
             self._end(action)
-        elif not self._leaving and action.fill not in self._runs:
+        elif not self._shutting_down and action.fill not in self._runs:
             self._start(action)
 
     async def end_all(self, grace_s: float = 0.0) -> None:
-        """The node is left: end them all, and wait until nothing is left of them."""
-        self._leaving = True
+        """Stop all backfill jobs for shutdown and wait until their processes are gone."""
+        self._shutting_down = True
         for run in self._runs.values():
-            self._order_to_leave(run, min(grace_s, self._grace_s))
+            self._request_stop(run, min(grace_s, self._grace_s))
         while self._tasks:
             await asyncio.wait(self._tasks)
         if self._guardian is not None:
@@ -160,13 +162,13 @@ class Fills:
             self._guardian = None
 
     def _start(self, action: StartBackfill) -> None:
-        """Start the command; that it cannot be started is its end."""
-        assert self._pages is not None
+        """Start the command. A failure to start is reported as an exit."""
+        assert self._segments is not None
         if not self._guarded:
-            self._guardian, self._guarded = Guardian(self._pages), True
+            self._guardian, self._guarded = Guardian(self._segments), True
         self._ended.pop(action.fill, None)
-        mark = str(self._pages / f"{action.fill}-{action.run}")
-        environment = fill_environment(action, mark=mark)
+        mark = str(self._segments / f"{action.fill}-{action.run}")
+        environment = backfill_environment(action, mark=mark)
         try:
             output = self._open_log(action.fill)
             try:
@@ -182,10 +184,12 @@ class Fills:
             finally:
                 os.close(output)
         except (OSError, ValueError) as error:
-            why = f"it cannot be started: {error}"
-            self._tell(BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why))
+            why = f"cannot start the command: {error}"
+            self._report(
+                BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why)
+            )
             return
-        with contextlib.suppress(OSError):  # gone already
+        with contextlib.suppress(OSError):  # already exited
             os.setpriority(os.PRIO_PGRP, process.pid, LOWEST_PRIORITY)
         run = self._runs[action.fill] = _Run(
             action.fill, action.run, mark, process, environment["CUDA_VISIBLE_DEVICES"], {process.pid}
@@ -194,56 +198,58 @@ class Fills:
     def _end(self, action: StopBackfill) -> None:
         run = self._runs.get(action.fill)
         if run is not None and run.run == action.run:
-            self._order_to_leave(run, self._grace_s)
+            self._request_stop(run, self._grace_s)
         else:
             unknown = BackfillEnded(fill=action.fill, run=action.run, status=None)
             self._send(self._ended.get(action.fill, unknown))
 
-    def _order_to_leave(self, run: _Run, grace_s: float) -> None:
-        """SIGTERM, the grace period, SIGKILL of all that it has started; a second order can only hasten it."""
+    def _request_stop(self, run: _Run, grace_s: float) -> None:
+        """Send SIGTERM, then SIGKILL after the grace period. A second call can only shorten that period."""
         now_s = time.monotonic()
-        if run.told_s is not None:
+        if run.stop_requested_s is not None:
             run.kill_at_s = min(run.kill_at_s, now_s + grace_s)
             if grace_s <= 0:
                 run.process.kill()
             return
-        run.told_s, run.kill_at_s = now_s, now_s + grace_s
-        self._spawn(self._end_first(run, grace_s))
+        run.stop_requested_s, run.kill_at_s = now_s, now_s + grace_s
+        self._spawn(self._stop_main_process(run, grace_s))
 
-    async def _end_first(self, run: _Run, grace_s: float) -> None:
-        run.seen.update(all_of_them := await asyncio.to_thread(_marked, run.mark))
+    async def _stop_main_process(self, run: _Run, grace_s: float) -> None:
+        run.seen.update(marked := await asyncio.to_thread(_marked_pids, run.mark))
         if grace_s > 0:
-            _signal(all_of_them, signal.SIGTERM)
-        if not await run.process.end(grace_s, told=True):
-            log.error("fill job %s does not end, not even by SIGKILL: it hangs in the kernel", run.fill)
+            _signal(marked, signal.SIGTERM)
+        if not await run.process.end(grace_s, signalled=True):
+            log.error("backfill job %s survived SIGKILL and is stuck in the kernel", run.fill)
 
     def _spawn_sweep(self, run: _Run) -> None:
-        """Its first process has ended."""
+        """Start the cleanup after the run's main process has exited."""
         self._spawn(self._sweep(run))
 
     async def _sweep(self, run: _Run) -> None:
-        """End what it has left behind; only when nothing is left its slot counts as free."""
-        since_s, told = time.monotonic(), False
-        while left := await asyncio.to_thread(_marked, run.mark):
+        """Kill the run's remaining processes, and report its slot as free only once they are gone."""
+        since_s, warned = time.monotonic(), False
+        while left := await asyncio.to_thread(_marked_pids, run.mark):
             run.seen.update(left)
             now_s = time.monotonic()
             if now_s >= run.kill_at_s:
                 _signal(left, signal.SIGKILL)
-            if not told and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
-                told = True
-                log.error("fill job %s: processes %s cannot be ended, its slot stays taken", run.fill, left)
-                if self._leaving:
+            if not warned and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
+                warned = True
+                log.error(
+                    "backfill job %s: cannot kill processes %s, so its slot stays occupied", run.fill, left
+                )
+                if self._shutting_down:
                     break
-            await asyncio.sleep(1.0 if told else SWEEP_INTERVAL_S)
-        if why := await asyncio.to_thread(await_cleared, run.device, run.seen, DEVICE_LIMIT_S):
-            log.error("fill job %s has ended, but its GPU may not be free: %s", run.fill, why)
+            await asyncio.sleep(1.0 if warned else SWEEP_INTERVAL_S)
+        if why := await asyncio.to_thread(wait_until_gpu_free, run.device, run.seen, DEVICE_LIMIT_S):
+            log.error("backfill job %s has exited, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
-        waited_s = 0.0 if run.told_s is None else time.monotonic() - run.told_s
-        self._tell(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
+        waited_s = 0.0 if run.stop_requested_s is None else time.monotonic() - run.stop_requested_s
+        self._report(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
 
-    def _tell(self, event: BackfillEnded) -> None:
+    def _report(self, event: BackfillEnded) -> None:
         self._ended[event.fill] = event
-        while len(self._ended) > REMEMBERED:
+        while len(self._ended) > MAX_RESENT_EXITS:
             del self._ended[next(iter(self._ended))]
         self._send(event)
 
@@ -252,7 +258,7 @@ class Fills:
         task.add_done_callback(self._tasks.discard)
 
     def _open_log(self, fill: int) -> int:
-        """All runs of one job append to one file."""
+        """Open the log that all runs of a backfill job append to."""
         folder = self._run_dir / "fill"
         folder.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
@@ -265,8 +271,8 @@ def _signal(pids: Iterable[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def _marked(mark: str) -> list[int]:
-    """Living processes that were started with this mark, zombies not counted."""
+def _marked_pids(mark: str) -> list[int]:
+    """Return the processes that were started with this marker, excluding zombies."""
     found = []
     for pid in procfs.pids():
         if procfs.environment(pid).get("KEEPSTEP_PAGE") == mark:

@@ -1,4 +1,4 @@
-"""`keepstep fill add|list|remove`: low-priority commands that use the slots of idle spares until these are needed."""
+"""The `keepstep fill` commands, which manage backfill jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.job_options import Join, Run, TokenFile, asked_by, find_job
+from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 
 app = typer.Typer(
     add_completion=False,
@@ -31,11 +31,11 @@ def add(
     token_file: TokenFile = None,
 ) -> None:  # fmt: skip
     """Queue a backfill job."""
-    from keepstep.client.job import JobElsewhere, request
+    from keepstep.client.job import RemoteJob, request
 
     found = find_job(None, run, join, token_file)
-    # From another machine a folder of this one means nothing.
-    where = directory or "" if isinstance(found, JobElsewhere) else os.path.abspath(directory or ".")
+    # With --join the job may be on another machine, so do not resolve the path locally.
+    where = directory or "" if isinstance(found, RemoteJob) else os.path.abspath(directory or ".")
     body = {
         "command": command,
         "priority": priority,
@@ -43,7 +43,7 @@ def add(
         "by": getpass.getuser(),
     }
     request(found, "/api/fill", body)
-    typer.echo(f"queued: see `keepstep fill list{asked_by(run, join, token_file)}`")
+    typer.echo(f"queued: see `keepstep fill list{job_flags(run, join, token_file)}`")
 
 
 @app.command(name="list")
@@ -62,7 +62,7 @@ def list_(
         typer.echo(json.dumps(jobs, indent=1))
         return
     if not jobs:
-        typer.echo("no fill jobs")
+        typer.echo("no backfill jobs")
         return
     from rich.console import Console
     from rich.table import Table
@@ -98,4 +98,4 @@ def remove(
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/fill/remove", {"fill": fill})
-    typer.echo(f"fill job {fill} is removed")
+    typer.echo(f"removed backfill job {fill}")

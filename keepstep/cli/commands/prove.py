@@ -19,16 +19,16 @@ FAULTS = ("kill", "stop")
 
 
 class _Command(TyperCommand):
-    """Everything behind the script is the script's own, flags included, unless the faults stand there.
+    """Passes arguments after SCRIPT to the script, unless the faults are given there.
 
-    `prove train.py --kill rank=1,step=7` is how one says it: then this command's flags are taken from wherever
-    they stand, and what it does not know, or what follows `--`, is left to the script.
+    For `prove train.py --kill rank=1,step=7`, this command's flags are accepted in any position. Unknown
+    flags, and everything after `--`, still go to the script.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest: list[str] = super().parse_args(ctx, list(args))
-        behind = {word.partition("=")[0].removeprefix("--") for word in ctx.params["args"] or ()}
-        if any(ctx.params[name] for name in FAULTS) or behind.isdisjoint(FAULTS):
+        trailing = {word.partition("=")[0].removeprefix("--") for word in ctx.params["args"] or ()}
+        if any(ctx.params[name] for name in FAULTS) or trailing.isdisjoint(FAULTS):
             return rest
         ctx.params.clear()
         ctx.allow_interspersed_args = ctx.ignore_unknown_options = True
@@ -41,12 +41,13 @@ COMMAND: dict[str, Any] = {
     "options_metavar": "[OPTIONS]",
 }
 
-# Flags of `keepstep run` that a proof cannot have, and what to do instead.
-REFUSED = {
-    "no_python": "--no-python: a program's values and tensors cannot be compared: name the Python script, or -m MODULE",
-    "log_dir": "--log-dir: a proof has three run directories: keep them with --keep DIR",
-    "nnodes": "--nnodes: a proof runs on this machine alone: --ranks N says how many ranks it has",
-    "max_restarts": "--max-restarts: a proof has the faults that it was ordered: --spares N says who takes over",
+# Flags of `keepstep run` that `prove` rejects, each with its alternative.
+UNSUPPORTED_FLAGS = {
+    "no_python": "--no-python is not supported, because values and tensors cannot be compared: pass a Python "
+    "script, or -m MODULE",
+    "log_dir": "--log-dir is not supported, because prove creates three run directories: use --keep DIR",
+    "nnodes": "--nnodes is not supported, because prove runs on one machine: use --ranks N",
+    "max_restarts": "--max-restarts is not supported, because prove injects a fixed set of faults: use --spares N",
 }
 
 
@@ -79,12 +80,12 @@ def prove(
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
     from keepstep.tools.prove.folder import open_folder
-    from keepstep.tools.prove.runs import NoProof, Request, carry_out, verdict
+    from keepstep.tools.prove.runs import Inconclusive, Request, describe_result, run_proof
     from keepstep.tools.prove.view import ProveView
 
-    for name, instead in REFUSED.items():
+    for name, message in UNSUPPORTED_FLAGS.items():
         if ctx.params.get(name):
-            raise UsageError(instead)
+            raise UsageError(message)
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
@@ -102,20 +103,20 @@ def prove(
     with stoppable(), open_folder(keep) as folder:
         try:
             with ProveView(console) as view:
-                proof = carry_out(request, folder.path, view)
-        except NoProof as error:
+                proof = run_proof(request, folder.path, view)
+        except Inconclusive as error:
             folder.keep = True
-            typer.echo(f"keepstep: nothing is proven: {error}", err=True)
-            _say_where(folder)
+            typer.echo(f"keepstep: inconclusive: {error}", err=True)
+            _print_folder(folder)
             raise typer.Exit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL
         if as_json:
             typer.echo(json.dumps(proof.as_json(), indent=2))
-        typer.echo("\n".join(verdict(request, proof)), err=as_json)
-        _say_where(folder)
+        typer.echo("\n".join(describe_result(request, proof)), err=as_json)
+        _print_folder(folder)
     raise typer.Exit(proof.exit_code)
 
 
-def _say_where(folder: Folder) -> None:
+def _print_folder(folder: Folder) -> None:
     if folder.keep:
         typer.echo(f"run directories: {folder.path}", err=True)

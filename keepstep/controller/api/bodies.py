@@ -1,4 +1,4 @@
-"""The bodies of requests to the API: bounded, and JSON; what they mean is the affair of who asks for them."""
+"""Reads and parses JSON request bodies, with a size limit."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from starlette.requests import Request
 MAX_BODY_BYTES = 64 << 10
 
 
-async def body_of(request: Request) -> bytes:
-    """The request's bytes. Raises HTTPException 413."""
+async def read_body(request: Request) -> bytes:
+    """Read the request body. Raises HTTPException 413 if it is too large."""
     data = bytearray()
     async for chunk in request.stream():
         data += chunk
@@ -21,17 +21,17 @@ async def body_of(request: Request) -> bytes:
     return bytes(data)
 
 
-def parsed(data: bytes) -> Any:
-    """The JSON value in it. Raises HTTPException 400."""
+def parse_json(data: bytes) -> Any:
+    """Parse JSON. Raises HTTPException 400 if it is invalid."""
     try:
         return json.loads(data)
     except (ValueError, RecursionError):
         raise HTTPException(400, "the request is not JSON") from None
 
 
-async def object_of(request: Request) -> dict[str, Any]:
-    """The request's JSON object. Raises HTTPException 400 or 413 for anything else."""
-    value = parsed(await body_of(request))
+async def read_json_object(request: Request) -> dict[str, Any]:
+    """Read the body as a JSON object. Raises HTTPException 400 or 413 otherwise."""
+    value = parse_json(await read_body(request))
     if not isinstance(value, dict):
         raise HTTPException(400, "expected a JSON object")
     return value

@@ -1,4 +1,4 @@
-"""What people fetch from nodes through the controller: evidence of incidents, lines of logs. It reads only."""
+"""Read-only routes that fetch incident diagnostics and logs from the nodes."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from keepstep.controller.agents.rpc import UnknownNodeError
+
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
 
@@ -18,36 +20,40 @@ MAX_ABOUT_BYTES = 48 << 10
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """`/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
+    """Return `/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
 
-    async def evidence(request: Request) -> Response:
+    async def archive(request: Request) -> Response:
         number, node = request.path_params["number"], request.path_params["node"]
         if controller.incidents.get(number) is None:
             raise HTTPException(404, f"there is no incident {number}")
-        return await _from(controller, node, "evidence-files", {"incident": number}, "application/gzip")
+        return await _fetch(controller, node, "evidence-files", {"incident": number}, "application/gzip")
 
     async def logs(request: Request) -> Response:
-        about = _about(request.query_params.get("about", "{}"))
-        return await _from(controller, request.path_params["node"], "logs", about, "application/json")
+        about = _parse_query(request.query_params.get("about", "{}"))
+        return await _fetch(controller, request.path_params["node"], "logs", about, "application/json")
 
     return [
-        Route("/api/incidents/{number:int}/evidence/{node}", evidence),
+        Route("/api/incidents/{number:int}/evidence/{node}", archive),
         Route("/api/nodes/{node}/logs", logs),
     ]
 
 
-async def _from(
+async def _fetch(
     controller: Controller, node: str, what: str, about: dict[str, Any], media_type: str
 ) -> Response:
+    try:
+        controller.require_node(node)
+    except UnknownNodeError as error:
+        raise HTTPException(404, str(error)) from None
     answer = await controller.ask(node, what, about, ANSWER_TIMEOUT_S)
     if not answer.ok:
-        raise HTTPException(404 if "there is no node" in answer.detail else 503, answer.detail)
+        raise HTTPException(503, answer.detail)
     return Response(answer.data, media_type=media_type)
 
 
-def _about(text: str) -> dict[str, Any]:
+def _parse_query(text: str) -> dict[str, Any]:
     if len(text) > MAX_ABOUT_BYTES:
-        raise HTTPException(413, "the question is too large")
+        raise HTTPException(413, "the query is too large")
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):

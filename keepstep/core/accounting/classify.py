@@ -1,7 +1,9 @@
-"""What one failure was, how it ended and what it cost: a pure function of what the ledger recorded, the same for everybody.
+"""Classify a failure's cause, outcome and cost from the ledger alone, so that anyone can reproduce the
+result.
 
-The rules stand in docs/guarantee.md, in the order of this file. In doubt a failure counts, and counts as one that
-had to be resolved: only what the script itself did, on record, leaves the figure.
+The documentation of the guarantee lists these rules in the same order. When in doubt, a failure counts and is
+covered by the guarantee. Only failures that the script demonstrably caused are excluded. The values of
+`Cause` and `Outcome`, and the strings matched here, appear in ledgers and reports and cannot change.
 """
 
 from __future__ import annotations
@@ -18,13 +20,13 @@ from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-SAME_FAILURES = 3  # so often, at the same step and on more than one slot, it is the script's own
+SAME_FAILURES = 3  # this many identical failures at one step, on several slots, indicate a script bug
 TORN_DOWN_S = 30.0  # Slurm's KillWait
-MOST_RECOMPUTED = 1  # the step that was under way: nobody had finished it
+MOST_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _APPLICATION_XIDS = (13, 31, 43, 45)
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
-_MACHINE = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
+_HARDWARE_ERROR = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
 
 
 class Cause(enum.StrEnum):
@@ -51,7 +53,7 @@ class Outcome(enum.StrEnum):
     OPEN = "being repaired"
 
 
-# What the ledger calls a resolution. No version writes `buddy` and `degraded` yet.
+# By the ledger's `resolution` value. No version writes `buddy` or `degraded` yet.
 OUTCOMES = {
     "moved": Outcome.MIGRATED,
     "rebuilt": Outcome.REPLICA,
@@ -70,12 +72,17 @@ KEPT = (Outcome.MIGRATED, Outcome.REPLICA, Outcome.BUDDY, Outcome.RECONNECTED, O
 
 @dataclass(slots=True, kw_only=True)
 class Recorded:
-    """What a ledger holds of one failure.
+    """Everything that a ledger records about one failure.
 
-    `incident`: as its last entry tells it, empty when the job ended without one. `end`: how the job ended, if it
-    ended with this failure. `health`: what the health source said that the policy acted on. `kernel`: lines of
-    the kernels of its nodes. `places`: node and slot of each worker. `step_s`: seconds that a step took before it.
-    `uncounted_s`: how long training that ended unheard had gone on; how many steps that were, no entry says.
+    Attributes:
+        incident: Its last incident entry, or empty if the job ended without one.
+        end: The job's end entry, if this failure ended the job.
+        health: The signal that the policy acted on.
+        kernel: Kernel log lines from the affected nodes.
+        places: Worker -> (node, slot).
+        step_s: The average step time before the failure.
+        uncounted_s: Training time before a ledger that stops without an end entry. The number of steps is
+            unknown.
     """
 
     number: int | None
@@ -100,11 +107,16 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Classified:
-    """`because`: the fact that told the cause. `counted`: it was a failure at all. `supported`: it had to be resolved.
+class Classification:
+    """The classification of one failure.
 
-    `at_most`: what was lost depends on the script's own checkpoint, which no ledger knows; the figures are the
-    most that it can have been; with 0 `steps_lost` all of them were, and no entry counts them. `wasted_gpu_s`: one GPU a rank.
+    Attributes:
+        because: The evidence for the cause.
+        counted: It counts as a failure.
+        supported: The guarantee covers it.
+        wasted_gpu_s: Assumes one GPU per rank.
+        at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
+            If `steps_lost` is also 0, an unknown number of steps was lost.
     """
 
     cause: Cause
@@ -121,73 +133,74 @@ class Classified:
     at_most: bool
 
 
-def classify(seen: Recorded) -> Classified:
-    """Cause, outcome, cost, and whether it counts."""
-    recorded = _cause(seen)
-    cause, confidence, because = _corrected(seen) or recorded
-    outcome = _outcome(seen)
-    lost, again = int(seen.incident.get("steps_lost", 0)), int(seen.incident.get("steps_recomputed", 0))
+def classify(record: Recorded) -> Classification:
+    """Return a failure's cause, outcome and cost, and whether it counts."""
+    recorded = _cause(record)
+    cause, confidence, because = _corrected(record) or recorded
+    outcome = _outcome(record)
+    lost, again = int(record.incident.get("steps_lost", 0)), int(record.incident.get("steps_recomputed", 0))
     at_most = outcome in (Outcome.LOST, Outcome.ROLLBACK, Outcome.OBSERVED)
     if outcome in (Outcome.LOST, Outcome.OBSERVED):
-        lost = max(lost, int(seen.end.get("steps", 0)))
-    stalled_s = float(seen.incident.get("total_s") or 0.0)
-    exact = bool(seen.incident.get("bit_exact", True))
-    denied = any(one.get("resolved") is False for one in seen.corrections)
-    return Classified(
+        lost = max(lost, int(record.end.get("steps", 0)))
+    stalled_s = float(record.incident.get("total_s") or 0.0)
+    exact = bool(record.incident.get("bit_exact", True))
+    denied = any(one.get("resolved") is False for one in record.corrections)
+    return Classification(
         cause=cause,
         confidence=confidence,
         because=because,
         outcome=outcome,
-        counted=_is_failure(seen, {recorded[0], cause}, outcome, denied=denied),
+        counted=_is_failure(record, {recorded[0], cause}, outcome, denied=denied),
         supported=not (cause is Cause.SOFTWARE and confidence == HIGH) and outcome is not Outcome.OBSERVED,
         resolved=outcome in KEPT and not lost and again <= MOST_RECOMPUTED and exact and not denied,
         steps_lost=lost,
         steps_recomputed=again,
         stalled_s=stalled_s,
-        wasted_gpu_s=seen.world_size * (stalled_s + (seen.uncounted_s or lost * seen.step_s)),
-        at_most=at_most and (lost > 0 or seen.uncounted_s > 0),
+        wasted_gpu_s=record.world_size * (stalled_s + (record.uncounted_s or lost * record.step_s)),
+        at_most=at_most and (lost > 0 or record.uncounted_s > 0),
     )
 
 
-def _is_failure(seen: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
-    """What people asked for, and what left nothing to repair, is none, as long as it went well.
+def _is_failure(record: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
+    """Return whether it counts as a failure. Requested stops and successful requested migrations do not.
 
-    `causes`: the recorded one and what a correction says, which takes no failure out. `denied`: one says that it went wrong.
+    `causes` holds both the recorded and the corrected cause, so a correction cannot remove a failure.
+    `denied` means that a correction marks it as unresolved.
     """
     if outcome is Outcome.OPEN:
         return False
-    stopped = seen.end.get("by") == "stop"
-    if not seen.incident:
+    stopped = record.end.get("by") == "stop"
+    if not record.incident:
         return not stopped
     if stopped and outcome is Outcome.LOST:
-        return not _torn_down(seen)
-    planned = seen.incident.get("cause") == "migration" and not seen.victims
-    slow = seen.health.get("source") == "straggler"
+        return not _torn_down(record)
+    planned = record.incident.get("cause") == "migration" and not record.victims
+    slow = record.health.get("source") == "straggler"
     wanted = causes == {Cause.OPERATOR} or slow
     return not (planned and outcome is Outcome.MIGRATED and wanted and not denied)
 
 
-def _torn_down(seen: Recorded) -> bool:
-    """The job was told to end, and its processes or their connections went first; what began long before is no part of it."""
-    told = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in seen.victims)
-    return told and float(seen.incident.get("total_s") or 0.0) <= TORN_DOWN_S
+def _torn_down(record: Recorded) -> bool:
+    """Return whether the incident was only a side effect of stopping the job, and did not begin long before."""
+    matching = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in record.victims)
+    return matching and float(record.incident.get("total_s") or 0.0) <= TORN_DOWN_S
 
 
-def _outcome(seen: Recorded) -> Outcome:
-    if not seen.incident:
+def _outcome(record: Recorded) -> Outcome:
+    if not record.incident:
         return Outcome.LOST
-    if not seen.closed:
+    if not record.closed:
         return Outcome.OPEN
-    found = OUTCOMES.get(str(seen.incident.get("resolution")), Outcome.LOST)
-    if found is Outcome.AFTER_TRAINING and seen.end.get("exit_code", 0):
-        return Outcome.LOST  # what the script does behind its last step was not done
+    found = OUTCOMES.get(str(record.incident.get("resolution")), Outcome.LOST)
+    if found is Outcome.AFTER_TRAINING and record.end.get("exit_code", 0):
+        return Outcome.LOST  # the script's code after the last step did not complete
     return found
 
 
 # ---- the cause ------------------------------------------------------------------------------------
 
 Finding = tuple[Cause, str, str]
-_OF_SOURCE = {
+_CAUSE_BY_SOURCE = {
     "infiniband": Cause.NETWORK,
     "slurm": Cause.SCHEDULER,
     "kubernetes": Cause.SCHEDULER,
@@ -195,44 +208,44 @@ _OF_SOURCE = {
 }
 
 
-def _corrected(seen: Recorded) -> Finding | None:
-    """A correction is nobody's measurement: its confidence never takes a failure out of the figure."""
-    told = [one for one in seen.corrections if one.get("cause") in list(Cause)]
-    if not told:
+def _corrected(record: Recorded) -> Finding | None:
+    """Return the latest corrected cause. Its confidence is MEDIUM, so it cannot exclude a failure."""
+    matching = [one for one in record.corrections if one.get("cause") in list(Cause)]
+    if not matching:
         return None
     return (
-        Cause(str(told[-1]["cause"])),
+        Cause(str(matching[-1]["cause"])),
         MEDIUM,
-        f"corrected by {told[-1].get('by')}: {told[-1].get('reason')}",
+        f"corrected by {matching[-1].get('by')}: {matching[-1].get('reason')}",
     )
 
 
-def _cause(seen: Recorded) -> Finding:
-    """The first rule that applies, from the plainest evidence to the weakest."""
-    if not seen.incident:
-        return _of_end(seen.end)
-    if seen.health:
-        cause = _OF_SOURCE.get(str(seen.health.get("source")), Cause.HARDWARE)
-        sure = LOW if seen.health.get("source") == "straggler" else HIGH
+def _cause(record: Recorded) -> Finding:
+    """Apply the first matching rule, from the strongest evidence to the weakest."""
+    if not record.incident:
+        return _cause_of_end(record.end)
+    if record.health:
+        cause = _CAUSE_BY_SOURCE.get(str(record.health.get("source")), Cause.HARDWARE)
+        confidence = LOW if record.health.get("source") == "straggler" else HIGH
         return (
             cause,
-            sure,
-            f"{seen.health.get('source')}: {seen.health.get('kind')} {seen.health.get('detail', '')}",
+            confidence,
+            f"{record.health.get('source')}: {record.health.get('kind')} {record.health.get('detail', '')}",
         )
-    if (again := _same_again(seen)) is not None:
+    if (again := _repeated_failure(record)) is not None:
         return again
-    for line in seen.kernel:
+    for line in record.kernel:
         xid = _XID.search(line)
-        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _MACHINE.search(line):
-            return Cause.HARDWARE, MEDIUM, f"the kernel: {line}"
-    if seen.blame.get("kind") in ("mismatch", "deadlock"):
-        return Cause.SOFTWARE, MEDIUM, str(seen.blame.get("text"))
-    reason, kind = str(seen.incident.get("reason", "")), seen.incident.get("cause")
-    if kind == "migration" and seen.victims:  # the target's death: nobody had asked for that
-        reason, kind = str(seen.victims[0].get("reason", "")), seen.victims[0].get("cause")
+        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _HARDWARE_ERROR.search(line):
+            return Cause.HARDWARE, MEDIUM, f"kernel log: {line}"
+    if record.blame.get("kind") in ("mismatch", "deadlock"):
+        return Cause.SOFTWARE, MEDIUM, str(record.blame.get("text"))
+    reason, kind = str(record.incident.get("reason", "")), record.incident.get("cause")
+    if kind == "migration" and record.victims:  # the migration was requested, but its target's death was not
+        reason, kind = str(record.victims[0].get("reason", "")), record.victims[0].get("cause")
     match kind:
         case "migration":
-            return _of_move(seen, reason)
+            return _cause_of_migration(record, reason)
         case "hardware":
             return Cause.HARDWARE, MEDIUM, reason
         case "node":
@@ -240,53 +253,55 @@ def _cause(seen: Recorded) -> Finding:
         case "complaint":
             return Cause.NETWORK, MEDIUM, reason
         case "suspicion":
-            return _of_suspicion(seen, reason)
+            return _cause_of_suspicion(record, reason)
         case "death":
-            return _of_death(seen.victims[0] if seen.victims else {}, reason)
+            return _cause_of_death(record.victims[0] if record.victims else {}, reason)
     return Cause.UNKNOWN, LOW, reason
 
 
-def _of_end(end: Mapping[str, Any]) -> Finding:
-    """The job ended with a failure that was no incident."""
+def _cause_of_end(end: Mapping[str, Any]) -> Finding:
+    """Classify a job that failed without an incident."""
     reason, by = str(end.get("reason", "")), end.get("by")
     if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
         return Cause.SOFTWARE, HIGH, reason
     return (Cause.OPERATOR, HIGH, reason) if by == "stop" else (Cause.UNKNOWN, LOW, reason)
 
 
-def _same_again(seen: Recorded) -> Finding | None:
-    """New processes on other slots that end in the same way at the same step. SIGKILL is always sent by somebody."""
+def _repeated_failure(record: Recorded) -> Finding | None:
+    """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
+    outside.
+    """
     same: dict[tuple[Any, ...], list[int]] = {}
-    for victim in seen.victims:
+    for victim in record.victims:
         if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
             key = (victim.get("rank"), victim.get("step"), victim.get("cause"), victim.get("status"))
             same.setdefault(key, []).append(int(victim["worker"]))
     for (rank, step, *_), workers in same.items():
-        places = {seen.places.get(worker) for worker in workers}
+        places = {record.places.get(worker) for worker in workers}
         if len(workers) >= SAME_FAILURES and len(places) > 1:
             text = f"rank {rank} failed {len(workers)} times at step {step}, on {len(places)} slots"
             return Cause.SOFTWARE, HIGH, text
     return None
 
 
-def _of_move(seen: Recorded, reason: str) -> Finding:
-    moves = (seen.incident.get("evidence") or {}).get("moves") or [{}]
+def _cause_of_migration(record: Recorded, reason: str) -> Finding:
+    moves = (record.incident.get("evidence") or {}).get("moves") or [{}]
     by = str(moves[0].get("by", ""))
     if by == "its agent":
         return Cause.SCHEDULER, HIGH, reason
     return (Cause.HARDWARE, MEDIUM, reason) if by == POLICY else (Cause.OPERATOR, HIGH, reason)
 
 
-def _of_suspicion(seen: Recorded, reason: str) -> Finding:
-    worker = str(seen.victims[0]["worker"]) if seen.victims else ""
-    state = ((seen.incident.get("evidence") or {}).get(worker) or {}).get("state")
+def _cause_of_suspicion(record: Recorded, reason: str) -> Finding:
+    worker = str(record.victims[0]["worker"]) if record.victims else ""
+    state = ((record.incident.get("evidence") or {}).get(worker) or {}).get("state")
     if state == "T":
-        return Cause.OPERATOR, MEDIUM, f"somebody stopped the process: {reason}"
+        return Cause.OPERATOR, MEDIUM, f"the process was stopped by a signal: {reason}"
     return Cause.HOST, MEDIUM if state == "D" else LOW, reason
 
 
-def _of_death(victim: Mapping[str, Any], reason: str) -> Finding:
-    """By the exit status: who ended the process, or what it did to itself."""
+def _cause_of_death(victim: Mapping[str, Any], reason: str) -> Finding:
+    """Classify a death by its exit status."""
     if OUT_OF_MEMORY in reason:
         return Cause.HOST, MEDIUM, reason
     status = victim.get("status")

@@ -1,10 +1,9 @@
-"""When is a living worker given up? The judgement of one node's agent, from samples of its workers.
+"""Detect stopped and hung workers from the samples that a node's agent takes.
 
-A worker is suspected when it is stopped (state T), or when it makes no progress in CPU, I/O and
-collectives for longer than the hang timeout, while others wait for it, or when what it
-says of itself cannot be true. Slow is not
-dead: whoever computes, reads or writes makes progress, or lets others compute for it. It does not know how samples are taken,
-and it kills nobody.
+A worker is suspected if it is stopped (state T), if it reports impossible values, or if it shows no CPU, I/O
+or collective activity for longer than the hang timeout while other ranks wait for it. A slow worker is not
+suspected: any computation or I/O counts as progress, as does computation by its child processes. This module
+only reports suspicions.
 """
 
 from __future__ import annotations
@@ -15,28 +14,31 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-STOPPED = "T"  # "t" is a debugger's stop: somebody is looking, that is no failure
+STOPPED = "T"  # lowercase "t" is a debugger stop, which is not a failure
 BLOCKED_IN_KERNEL = "D"
 DEFAULT_HANG_TIMEOUT_S = 600.0
 # Scripts download, evaluate and save in these phases, so a short hang timeout does not apply.
-PATIENT_PHASES = frozenset({"SETUP", "ASIDE"})
+SLOW_PHASES = frozenset({"SETUP", "ASIDE"})
 # More CPU time than a stack dump takes: the worker is computing again.
 RESUMED_CPU_S = 0.1
-# Here nobody can wait for the worker.
+# In these phases no other rank can be waiting for the worker.
 IDLE_PHASES = frozenset({"WAITING", "PARKED", "DONE"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VitalsConfig:
-    """Limits of patience. Raises ValueError when one makes no sense.
+    """Thresholds of hang detection. Raises ValueError for an invalid value.
 
-    `stopped_s`: how long in state T. `hang_timeout_s`: how long a worker may be idle while others wait for it; 0 means
-    no limit, and None the larger of `floor_s` and `pace_factor` times the longest recent step. `patience_s`: the least
-    limit in `PATIENT_PHASES` and during uninterruptible I/O.
-    `repeat_s`: a suspicion that lasts is told again, since a crashed controller may have lost it.
-    `largest_gap_s`: time between two samples beyond this was not watched and counts for nothing.
-    `doubt_s`: silence after which the worker's other processes are looked at, too (a compiler, a simulator); they work
-    for it when they use `least_kin_share` of a core together, since a monitor uses some all the time.
+    Attributes:
+        stopped_s: How long a worker may stay in state T.
+        hang_timeout_s: How long it may be inactive while others wait. 0 disables the limit. None uses the
+            larger of `floor_s` and `pace_factor` times the longest recent step.
+        patience_s: The minimum limit in `SLOW_PHASES` and during uninterruptible I/O.
+        largest_gap_s: A longer gap between samples counts as unobserved time and resets detection.
+        repeat_s: Interval for repeating a suspicion, which a crashed controller may have lost.
+        doubt_s: Inactivity after which child processes, such as a compiler, are also sampled.
+        min_child_share: Share of one core that the children must use together to count as progress. It is
+            above zero because monitoring processes always use some.
     """
 
     stopped_s: float = 0.5
@@ -46,29 +48,35 @@ class VitalsConfig:
     patience_s: float = DEFAULT_HANG_TIMEOUT_S
     largest_gap_s: float = 2.0
     repeat_s: float = 5.0
-    least_cpu_s: float = 0.02
-    least_cpu_share: float = 0.02
-    least_io_bytes: int = 65_536
+    min_cpu_s: float = 0.02
+    min_cpu_share: float = 0.02
+    min_io_bytes: int = 65_536
     doubt_s: float = 3.0
-    least_kin_share: float = 0.2
+    min_child_share: float = 0.2
     kept_steps: int = 32
 
     def __post_init__(self) -> None:
         if self.hang_timeout_s is not None and not self.hang_timeout_s >= 0:
             raise ValueError(f"hang_timeout_s must be at least 0, not {self.hang_timeout_s}")
         if self.floor_s < 10.0:
-            raise ValueError(f"floor_s must be at least 10 s, not {self.floor_s}: slow is not dead")
+            raise ValueError(
+                f"floor_s must be at least 10 s, not {self.floor_s}: slow workers would be killed"
+            )
         if self.stopped_s <= 0 or self.pace_factor < 1 or self.patience_s <= 0:
             raise ValueError("stopped_s and patience_s must be above 0, and pace_factor at least 1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """One look at one worker. `phase`: name of its page's phase. `others_wait`: they wait for it.
+    """One sample of one worker.
 
-    `state`: the letter of /proc/PID/stat; `cpu_s` and `io_bytes` only ever grow, over all its threads.
-    `kin_cpu_s`: of all processes that it started; None when nobody looked (see `VitalsMachine.in_doubt`).
-    `lie`: what it says of itself and cannot be true, in words.
+    Attributes:
+        state: The state letter from /proc/PID/stat.
+        cpu_s: Cumulative over all threads, as is `io_bytes`.
+        phase: The phase name from its shared-memory segment.
+        others_wait: Other ranks are waiting for it.
+        children_cpu_s: CPU time of its descendants, or None if not sampled (see `VitalsMachine.in_doubt`).
+        violation: A description of an impossible value that the worker reported, if any.
     """
 
     worker: int
@@ -86,87 +94,88 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspicion:
-    """A worker to give up, with what was seen; `since_s` is the first evidence (caller's clock)."""
+    """A worker that should be declared lost. `since_s` is the first evidence, on the caller's clock."""
 
     worker: int
     reason: str
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
-    sample: Sample | None = None  # progress since this sample refutes the suspicion; None: nothing does
+    sample: Sample | None = None  # progress since this sample refutes the suspicion; None: irrefutable
 
 
 @dataclass(slots=True)
-class _Watch:
-    """What is remembered of one worker: its last progress, since when it is stopped, and when its other processes were
-    first looked at since, with what they had used."""
+class _WorkerTracker:
+    """Per-worker tracking: its last progress, when it stopped, and the first (time, CPU) sample of its
+    children.
+    """
 
     mark: Sample
     mark_s: float
     step: int
     step_s: float
     stopped_since_s: float | None = None
-    told_s: float | None = None
-    kin: tuple[float, float] | None = None
+    reported_s: float | None = None
+    children: tuple[float, float] | None = None
 
 
 class VitalsMachine:
-    """Suspicion rules of one node: `step` takes all workers' samples of one moment."""
+    """The hang detector of one node. `step` takes simultaneous samples of all workers."""
 
     def __init__(self, config: VitalsConfig | None = None) -> None:
         self.config = config or VitalsConfig()
-        self._watches: dict[int, _Watch] = {}
+        self._watches: dict[int, _WorkerTracker] = {}
         self._step_times_s: deque[float] = deque(maxlen=self.config.kept_steps)
         self._last_s: float | None = None
 
     def step(self, samples: Sequence[Sample], now_s: float) -> list[Suspicion]:
-        """Look at every worker that still lives. `now_s` never goes back."""
+        """Check every live worker and return the suspicions to report. `now_s` must not decrease."""
         if self._last_s is not None and now_s - self._last_s > self.config.largest_gap_s:
-            # The agent itself (or the machine) stood still: silence meanwhile proves nothing.
+            # The agent or the machine was paused, so inactivity in that time proves nothing.
             self._watches.clear()
         self._last_s = now_s
         self._watches = {s.worker: self._watches[s.worker] for s in samples if s.worker in self._watches}
         found = []
         for sample in samples:
             watch = self._watches.setdefault(
-                sample.worker, _Watch(mark=sample, mark_s=now_s, step=sample.step, step_s=now_s)
+                sample.worker, _WorkerTracker(mark=sample, mark_s=now_s, step=sample.step, step_s=now_s)
             )
-            self._learn_pace(watch, sample, now_s)
+            self._record_step_time(watch, sample, now_s)
             suspicion = (
-                _untrue(sample, now_s)
+                _protocol_violation(sample, now_s)
                 or self._stopped(watch, sample, now_s)
                 or self._silent(watch, sample, now_s)
             )
-            due = watch.told_s is None or now_s - watch.told_s >= self.config.repeat_s
+            due = watch.reported_s is None or now_s - watch.reported_s >= self.config.repeat_s
             if suspicion is not None and due:
-                watch.told_s = now_s
+                watch.reported_s = now_s
                 found.append(suspicion)
         return found
 
     def in_doubt(self, now_s: float) -> frozenset[int]:
-        """The workers that have been silent for a while: their next samples tell of their other processes, too."""
+        """Return the workers that have been inactive long enough for their children to be sampled too."""
         return frozenset(
             number for number, watch in self._watches.items() if now_s - watch.mark_s >= self.config.doubt_s
         )
 
-    def silence_limit_s(self, sample: Sample) -> float:
-        """How long this worker may be silent while others wait for it."""
+    def hang_limit_s(self, sample: Sample) -> float:
+        """Return how long this worker may be inactive while others wait for it."""
         config = self.config
         if config.hang_timeout_s is None:
             limit_s = max(config.floor_s, config.pace_factor * max(self._step_times_s, default=0.0))
         else:
             limit_s = config.hang_timeout_s or math.inf
-        if sample.phase in PATIENT_PHASES or sample.state == BLOCKED_IN_KERNEL:
+        if sample.phase in SLOW_PHASES or sample.state == BLOCKED_IN_KERNEL:
             return max(limit_s, config.patience_s)
         return limit_s
 
-    def _learn_pace(self, watch: _Watch, sample: Sample, now_s: float) -> None:
-        # Up to its first commit a worker also imports, builds and compiles: that is no step's pace.
+    def _record_step_time(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> None:
+        # The time before the first commit includes imports and compilation, so it is not a step time.
         if sample.step > watch.step > 0:
             self._step_times_s.append((now_s - watch.step_s) / (sample.step - watch.step))
         if sample.step != watch.step:
             watch.step, watch.step_s = sample.step, now_s
 
-    def _stopped(self, watch: _Watch, sample: Sample, now_s: float) -> Suspicion | None:
+    def _stopped(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> Suspicion | None:
         if sample.state != STOPPED:
             watch.stopped_since_s = None
             return None
@@ -183,54 +192,54 @@ class VitalsMachine:
             sample=sample,
         )
 
-    def _silent(self, watch: _Watch, sample: Sample, now_s: float) -> Suspicion | None:
-        if self._moves(watch, sample, now_s) or not sample.others_wait or sample.phase in IDLE_PHASES:
-            watch.mark, watch.mark_s, watch.kin = sample, now_s, None
+    def _silent(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> Suspicion | None:
+        if self._made_progress(watch, sample, now_s) or not sample.others_wait or sample.phase in IDLE_PHASES:
+            watch.mark, watch.mark_s, watch.children = sample, now_s, None
             if sample.state != STOPPED:
-                watch.told_s = None
+                watch.reported_s = None
             return None
-        silent_s, limit_s = now_s - watch.mark_s, self.silence_limit_s(sample)
+        silent_s, limit_s = now_s - watch.mark_s, self.hang_limit_s(sample)
         if silent_s <= limit_s:
             return None
         return Suspicion(
             worker=sample.worker,
             reason=(
-                f"no CPU, I/O or collective for {silent_s:.1f} s (limit {limit_s:.1f} s) in phase "
-                f"{sample.phase.lower()} while others wait"
+                f"no CPU, I/O or collective activity for {silent_s:.1f} s (limit {limit_s:.1f} s) in "
+                f"phase {sample.phase.lower()} while other ranks wait"
             ),
             since_s=watch.mark_s,
             evidence=_evidence(sample, silent_s),
             sample=sample,
         )
 
-    def _moves(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
-        """Whether there was progress since the mark; a heartbeat thread's crumbs are none."""
+    def _made_progress(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> bool:
+        """Return whether the worker progressed since the mark, ignoring the little CPU that a heartbeat uses."""
         config, mark = self.config, watch.mark
         if sample.state == STOPPED.lower():
             return True
-        crumbs_s = max(config.least_cpu_s, config.least_cpu_share * (now_s - watch.mark_s))
+        threshold_s = max(config.min_cpu_s, config.min_cpu_share * (now_s - watch.mark_s))
         return (
             sample.collectives != mark.collectives
             or sample.step != mark.step
             or sample.phase != mark.phase
-            or sample.cpu_s - mark.cpu_s >= crumbs_s
-            or sample.io_bytes - mark.io_bytes >= config.least_io_bytes
-            or self._has_others_work(watch, sample, now_s)
+            or sample.cpu_s - mark.cpu_s >= threshold_s
+            or sample.io_bytes - mark.io_bytes >= config.min_io_bytes
+            or self._children_are_busy(watch, sample, now_s)
         )
 
-    def _has_others_work(self, watch: _Watch, sample: Sample, now_s: float) -> bool:
-        """Whether processes that the worker started compute while it waits for them."""
+    def _children_are_busy(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> bool:
+        """Return whether the worker's child processes are computing."""
         if sample.kin_cpu_s is None:
             return False
-        if watch.kin is None:
-            watch.kin = (now_s, sample.kin_cpu_s)
-        since_s, used_s = watch.kin
+        if watch.children is None:
+            watch.children = (now_s, sample.kin_cpu_s)
+        since_s, used_s = watch.children
         spent_s = now_s - since_s
-        return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.least_kin_share * spent_s
+        return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.min_child_share * spent_s
 
 
 def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
-    """Whether a later sample shows that a stopped or hung worker is running again."""
+    """Return whether a later sample shows that a stopped or hung worker is running again."""
     before = suspicion.sample
     if before is None or sample.state == STOPPED:
         return False
@@ -241,21 +250,15 @@ def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
     )
 
 
-def _untrue(sample: Sample, now_s: float) -> Suspicion | None:
+def _protocol_violation(sample: Sample, now_s: float) -> Suspicion | None:
     if not sample.lie:
         return None
     return Suspicion(
         worker=sample.worker,
-        reason=f"it breaks the protocol: its page: {sample.lie}",
+        reason=f"protocol violation in its shared-memory segment: {sample.lie}",
         since_s=now_s,
         evidence=_evidence(sample, 0.0),
     )
-
-
-def waited_for(collectives: Mapping[int, int]) -> frozenset[int]:
-    """The workers of one generation that entered fewer collectives than another: those are waited for."""
-    most = max(collectives.values(), default=0)
-    return frozenset(worker for worker, count in collectives.items() if count < most)
 
 
 def _evidence(sample: Sample, lasted_s: float) -> dict[str, Any]:

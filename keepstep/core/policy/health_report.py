@@ -1,7 +1,4 @@
-"""What people and their scripts report of a node's health: the checks that make a signal of a JSON object.
-
-Pure. Where the object came from (a file dropped on the node, a request to the controller) is not known here.
-"""
+"""Validate health reports from users and their scripts, which arrive as files on a node or as API requests."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ _FIELDS = ("node", "gpu", "kind", "severity", "detail", "value", "limit", "code"
 
 
 def reported(body: Any, *, node: str) -> SignalSeen:
-    """The signal that `body` describes, of `node` unless it names another; GPU n as slot n. Raises ValueError, one line."""
+    """Parse a JSON report about `node`, mapping GPU n to slot n. Raises ValueError with a one-line message."""
     if not isinstance(body, Mapping):
         raise ValueError("expected a JSON object")
     unknown = sorted(str(name) for name in body.keys() - set(_FIELDS))
@@ -26,12 +23,12 @@ def reported(body: Any, *, node: str) -> SignalSeen:
         raise ValueError(f"unknown field {unknown[0][:MAX_NAME]!r}")
     named = body.get("node", node)
     if named != node:
-        raise ValueError(f"it speaks of {str(named)[:MAX_NAME]!r}, this is {node}")
+        raise ValueError(f"the report is for node {str(named)[:MAX_NAME]!r}, but this node is {node}")
     kind = _line(body.get("kind"), "kind", MAX_NAME)
     severity = body.get("severity", "warn")
     if severity not in SEVERITIES:
         raise ValueError(f"severity must be {', '.join(SEVERITIES)}, not {str(severity)[:MAX_NAME]!r}")
-    gpu = _whole(body.get("gpu"), "gpu", 0, MAX_GPU)
+    gpu = _integer(body.get("gpu"), "gpu", 0, MAX_GPU)
     device = "" if body.get("device") is None else _line(body["device"], "device", MAX_NAME)
     detail = "" if body.get("detail") in (None, "") else _line(body["detail"], "detail", MAX_DETAIL)
     return SignalSeen(
@@ -43,28 +40,28 @@ def reported(body: Any, *, node: str) -> SignalSeen:
         device=device or ("" if gpu is None else f"gpu{gpu}"),
         value=_number(body.get("value"), "value"),
         limit=_number(body.get("limit"), "limit"),
-        code=_whole(body.get("code"), "code", -(1 << 31), 1 << 31),
+        code=_integer(body.get("code"), "code", -(1 << 31), 1 << 31),
         detail=detail,
     )
 
 
 def posted(signal: SignalSeen) -> dict[str, Any]:
-    """A signal as whoever posts one writes it."""
+    """Return the JSON body for posting a signal to the controller."""
     fields = {name: getattr(signal, name) for name in (*TEXTS, *WHOLE, *NUMBERS)}
     return {name: value for name, value in fields.items() if value not in (None, "")}
 
 
-def _line(value: Any, name: str, most: int) -> str:
-    if not isinstance(value, str) or not 0 < len(value) <= most or not value.isprintable():
-        raise ValueError(f"{name} must be a line of 1 to {most} characters")
+def _line(value: Any, name: str, limit: int) -> str:
+    if not isinstance(value, str) or not 0 < len(value) <= limit or not value.isprintable():
+        raise ValueError(f"{name} must be a line of 1 to {limit} characters")
     return value
 
 
-def _whole(value: Any, name: str, least: int, most: int) -> int | None:
+def _integer(value: Any, name: str, minimum: int, limit: int) -> int | None:
     if value is None:
         return None
-    if type(value) is not int or not least <= value <= most:
-        raise ValueError(f"{name} must be a whole number between {least} and {most}")
+    if type(value) is not int or not minimum <= value <= limit:
+        raise ValueError(f"{name} must be a whole number between {minimum} and {limit}")
     return value
 
 

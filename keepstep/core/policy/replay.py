@@ -1,7 +1,7 @@
-"""What a policy would have done about recorded signals, in a job of which only the signals are known.
+"""Replay recorded signals against a policy, without a job.
 
-Each place of which a signal speaks is taken to play one rank, in the order in which they appear, unless the
-record names the rank. A rank that is moved goes to a new place of its own, at once.
+Each slot is assumed to run one rank, numbered in order of appearance unless the recording names the rank. A
+migrated rank moves immediately to a new node of its own.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from keepstep.core.policy.rules import Policy
 def replay(
     policy: Policy, signals: Iterable[tuple[float, SignalSeen, int | None]]
 ) -> Iterator[tuple[float, Decision]]:
-    """`signals`: when (in seconds), what, and which rank was played there (None: not recorded)."""
-    book = PolicyBook(policy)
+    """Yield (time, decision) pairs. `signals` holds (time in seconds, signal, rank or None if not recorded)."""
+    engine = PolicyBook(policy)
     places: dict[int, tuple[str, int]] = {}  # rank -> node, slot
     seen: set[tuple[str, int]] = set()
     for at_s, signal, named in signals:
@@ -31,10 +31,10 @@ def replay(
             seen.add(here)
         on_node = tuple(sorted(rank for rank, (node, _) in places.items() if node == signal.node))
         ranks = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = book.judge(signal, Whereabouts(ranks=ranks, node_ranks=on_node), at_s)
+        decision = engine.judge(signal, Whereabouts(ranks=ranks, node_ranks=on_node), at_s)
         if decision is None:
             continue
-        book.settle(decision, at_s)
+        engine.settle(decision, at_s)
         yield at_s, decision
         if not decision.refused:
             for rank in decision.ranks:

@@ -1,7 +1,7 @@
-"""Which spare takes which rank, and whose agent keeps whose records: failures should not share their causes.
+"""Choose spares and backup nodes so that copies of the same state are in different failure domains.
 
-Failure domains come from the nodes' labels (`JobConfig.domains`, outermost first), the node itself is the
-innermost. Pure choices over what is known; nothing is announced here.
+Failure domains come from node labels (`JobConfig.domains`, outermost first). The node itself is the
+innermost.
 """
 
 from __future__ import annotations
@@ -9,45 +9,42 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
 
-from keepstep.core.state.nodes import domain_of, natural, shared_levels
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
+from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
 
-if TYPE_CHECKING:
-    from keepstep.core.state.job_state import JobState
-    from keepstep.core.state.membership import Worker
-
-MOST_TWINS = 16  # of so many copies not all share a cause
+MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains
 CANDIDATES = 32
 
 
-def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
-    """One spare for each vacant rank, in their order. `spares`: at least as many, the best first.
+def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
+    """Choose one spare for each vacant rank, in order. `spares` has at least as many, best first.
 
-    A spare whose node's link was found slow comes last. Else hot before warm; then far from the node that was lost,
-    then far from the rank's twins, then far from where the rank was played, then the oldest.
+    A rank's own migration target is preferred, and spares on slow links come last. Otherwise prefer hot to
+    warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
     """
-    left = _together(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
+    left = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
     chosen = []
     claimed = state.moves.targets()
     for rank in vacant:
         victim = victims.get(rank)
-        home = [node] if (node := victim.node if victim else state.node_of_rank(rank)) else []
-        dead = home if victim and victim.cause == "node" else []
-        twins = state.twins_of(rank)
-        few = twins if len(twins) <= MOST_TWINS else []
-        near = [node for twin in few if (node := state.node_of_rank(twin))]
+        previous_node = [node] if (node := victim.node if victim else state.node_of_rank(rank)) else []
+        dead = previous_node if victim and victim.cause == "node" else []
+        replica_ranks = state.replicas_of(rank)
+        few = replica_ranks if len(replica_ranks) <= MAX_REPLICAS_CONSIDERED else []
+        near = [node for replica in few if (node := state.node_of_rank(replica))]
         best = min(
             left,
             key=lambda spare: (
-                claimed.get(spare.number) != rank,  # it is built as this very rank already
+                claimed.get(spare.number) != rank,  # already built for this rank
                 spare.number in claimed,
                 spare.node in state.links.slow,
                 spare.readiness != "hot",
                 _nearness(state, spare.node, dead),
                 _nearness(state, spare.node, near),
-                _nearness(state, spare.node, home),
+                _nearness(state, spare.node, previous_node),
             ),
         )
         left.remove(best)
@@ -56,9 +53,11 @@ def heirs(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> l
 
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
-    """The spare that a living rank moves to: hot before warm, then away from its node, then from its twins."""
-    twins = state.twins_of(rank)
-    near = [node for twin in twins[:MOST_TWINS] if (node := state.node_of_rank(twin))]
+    """Choose a migration target: hot before warm, then far from the rank's node, then from its replicas."""
+    replica_ranks = state.replicas_of(rank)
+    near = [
+        node for replica in replica_ranks[:MAX_REPLICAS_CONSIDERED] if (node := state.node_of_rank(replica))
+    ]
     own = [state.node_of_rank(rank)]
     return min(
         spares,
@@ -72,41 +71,43 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     )
 
 
-def moved_along(state: JobState, gone: Sequence[int]) -> list[int]:
-    """With whole nodes as the unit: the living members on the nodes of those who are gone.
+def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
+    """Return the live members on the nodes of the lost ones, for replacing whole nodes.
 
-    None (and said) where a rank's only living copy would go with them, or spares are too few.
+    Log a warning and return none if that would discard a rank's only copy or there are too few spares.
     """
-    workers, places = state.members.workers, state.places
+    workers, places = state.members.workers, state.member_ranks
     nodes = {workers[number].node for number in gone}
-    comrades = [number for number in places if workers[number].useful and workers[number].node in nodes]
-    if not comrades:
+    colocated = [number for number in places if workers[number].active and workers[number].node in nodes]
+    if not colocated:
         return []
     names = ", ".join(sorted(nodes))
     alone = [
         places[number]
-        for number in comrades
-        if not any(state.node_of_rank(twin) not in {"", *nodes} for twin in state.twins_of(places[number]))
+        for number in colocated
+        if not any(
+            state.node_of_rank(replica) not in {"", *nodes} for replica in state.replicas_of(places[number])
+        )
     ]
     if alone:
         ranks = ", ".join(map(str, sorted(alone)))
-        state.say(
-            f"{names} is not replaced as a whole: no other node is known to hold the state of ranks {ranks}",
+        state.log(
+            f"cannot replace all of {names}: no other node is known to hold the state of ranks {ranks}",
             "warning",
         )
         return []
-    if len(state.reserves()) < len(gone) + len(comrades):
-        state.say(
-            f"{names} is not replaced as a whole: that takes {len(gone) + len(comrades)} spares, "
-            f"{len(state.reserves())} are there",
+    if len(state.reserves()) < len(gone) + len(colocated):
+        state.log(
+            f"cannot replace all of {names}: {len(gone) + len(colocated)} spares are needed, "
+            f"{len(state.reserves())} are available",
             "warning",
         )
         return []
-    return comrades
+    return colocated
 
 
-def _together(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
-    """The spares of one node, where one has enough of them: the fewest that do; else all."""
+def _spares_of_one_node(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
+    """Return the spares of the node with the fewest that suffice, or all spares if no node has enough."""
     by_node: dict[str, list[Worker]] = {}
     for spare in spares:
         by_node.setdefault(spare.node, []).append(spare)
@@ -118,66 +119,70 @@ def _together(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) 
 
 
 def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
-    """A node that will hold the store of a generation: one with a member, in order of names.
+    """Choose the node that hosts a generation's store: the first by name that has a member.
 
-    Never one that is silent or not connected, where there is another.
+    Suspect nodes are used only if there is no other.
     """
     names, suspected = state.members.by_name(), state.suspected
-    # One by one: the first is the answer mostly, of thousands.
+    # Iterate lazily, because the first of possibly thousands of nodes usually qualifies.
     for node in chain((n for n in names if n not in suspected), (n for n in names if n in suspected)):
         if any(is_member(worker.number) for worker in state.members.of_node(node)):
             return node
     return ""
 
 
-def crowded(state: JobState, ranks: Sequence[int]) -> list[str]:
-    """What is to be said of these ranks' places: twins that share a node. Empty when all is well.
+def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
+    """Return a warning for each of these ranks whose replicas all share its node.
 
-    With one node there is no other place: `run` says what that means, once.
+    A single-node job gets none, because `keepstep run` already warns about that.
     """
     lines: list[str] = []
     if len(state.nodes) < 2:
         return lines
     for rank in ranks:
-        own, twins = state.node_of_rank(rank), state.twins_of(rank)
-        if len(twins) > MOST_TWINS:
+        own, replica_ranks = state.node_of_rank(rank), state.replicas_of(rank)
+        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED:
             continue
-        near = [twin for twin in twins if state.node_of_rank(twin) == own]
-        others = [twin for twin in twins if twin not in near]
+        near = [replica for replica in replica_ranks if state.node_of_rank(replica) == own]
+        others = [replica for replica in replica_ranks if replica not in near]
         if near and not others:
             lines.append(
-                f"ranks {rank} and {', '.join(map(str, near))} hold the same state and all live on {own}"
+                f"ranks {rank} and {', '.join(map(str, near))} hold the same state and all run on {own}"
             )
     return lines
 
 
-def keepers(state: JobState) -> dict[str, str]:
-    """For each node with members the node whose agent keeps their records; none where there is no other.
+def backup_nodes(state: JobState) -> dict[str, str]:
+    """Map each node with members to its backup node, if another node is available.
 
-    Whoever has a keeper that still can be one keeps it. A new one is sought evenly, in another failure domain
-    where one is near in the order, among nodes that hold spares first (a replacement finds the records at
-    home). A few candidates are looked at for each: thousands of nodes take milliseconds.
+    Existing assignments are kept while they are valid. New ones balance the load and prefer other failure
+    domains and nodes with spares, where a replacement finds the state locally. Only a few candidates are
+    tried per node, so thousands of nodes take milliseconds.
     """
     names = state.member_nodes()
-    # After a controller's restart those with ranks are believed to live: their agents are on their way.
-    back_soon = state.reach.peers(state.nodes).keys() & (state.absent & names)
-    able = state.reach.connected(state.nodes) | back_soon
-    if state.keepers.keys() != names or not able.issuperset(state.keepers.values()):
-        found = {name: keeper for name, keeper in state.keepers.items() if name in names and keeper in able}
+    # After a controller restart, assume that nodes with ranks are alive and about to rejoin.
+    rejoining = state.peer_directory.peers(state.nodes).keys() & (state.absent & names)
+    available = state.peer_directory.connected(state.nodes) | rejoining
+    if state.backup_nodes.keys() != names or not available.issuperset(state.backup_nodes.values()):
+        found = {
+            name: backup
+            for name, backup in state.backup_nodes.items()
+            if name in names and backup in available
+        }
         if len(found) < len(names):
-            _seek_keepers(state, sorted(names - found.keys(), key=natural), able, found)
-        state.keepers = found
-    return state.keepers
+            _assign_backup_nodes(state, sorted(names - found.keys(), key=natural_key), available, found)
+        state.backup_nodes = found
+    return state.backup_nodes
 
 
-def _seek_keepers(
-    state: JobState, names: Sequence[str], able: Collection[str], found: dict[str, str]
+def _assign_backup_nodes(
+    state: JobState, names: Sequence[str], available: Collection[str], found: dict[str, str]
 ) -> None:
     levels = state.config.domains
     spare_nodes = {spare.node for spare in state.spares()}
-    order = sorted(sorted(able, key=natural), key=lambda name: name not in spare_nodes)
+    order = sorted(sorted(available, key=natural_key), key=lambda name: name not in spare_nodes)
     load = Counter(found.values())
-    # Neighbours in the order share a rack: the search begins on the other side.
+    # Nodes with adjacent names tend to share a rack, so start the search halfway around.
     for at, name in enumerate(names, start=len(order) // 2):
         own = domain_of(state.nodes.get(name), levels)
         best: tuple[int, int, str] | None = None

@@ -1,8 +1,6 @@
-"""NVIDIA's driver, asked through NVML: Xids as they happen, and every few seconds how each GPU is.
+"""Health source for NVIDIA GPUs through NVML: Xid events as they occur, and readings every few seconds.
 
-What a number means stands in `nvml_readings`; this file knows when to ask, and what to do when a GPU does not answer.
-
-What NVML's numbers say about one GPU. What a device does not support is left out; limits are the device's own.
+Readings that a device does not support are skipped. Limits come from the device.
 """
 
 from __future__ import annotations
@@ -19,16 +17,16 @@ from keepstep.monitor.sources.kernel import severity_of_xid
 
 # kind, severity, value, limit, part of the GPU
 Reading = tuple[str, str, float | None, float | None, str]
-# What an exporter of the same numbers tells as well.
+# Signal kinds shared with the Prometheus source.
 KINDS: Mapping[str, str] = {
-    "row_remap_pending": "1: a row waits to be remapped at the next reset",
-    "row_remap_failed": "1: a row could not be remapped",
-    "clocks_thermal": "1: clocks are held down by heat",
-    "clocks_power": "1: clocks are held down by the power brake",
-    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warn: a new one",
-    "ecc_aggregate": "uncorrected memory errors of the device's life; warn: a new one",
-    "nvlink_errors": "NVLink recoveries and CRC errors of data; warn: a new one",
-    "pcie_replays": "PCIe replays; warn: 100 new ones between two readings",
+    "row_remap_pending": "1 if a memory row will be remapped at the next reset",
+    "row_remap_failed": "1 if a memory row could not be remapped",
+    "clocks_thermal": "1 if clocks are thermally throttled",
+    "clocks_power": "1 if clocks are throttled by the power brake",
+    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warns on an increase",
+    "ecc_aggregate": "uncorrected memory errors over the device's lifetime; warns on an increase",
+    "nvlink_errors": "NVLink recoveries and data CRC errors; warns on an increase",
+    "pcie_replays": "PCIe replays; warns on an increase of 100 between two readings",
 }
 COUNTERS = frozenset({"ecc_volatile", "ecc_aggregate", "nvlink_errors", "pcie_replays"})
 
@@ -36,7 +34,7 @@ HEAT = 0x20 | 0x40  # software and hardware thermal slowdown
 POWER_BRAKE = 0x80
 REPLAYS = 100
 MAX_LINKS = 36
-LINK_COUNTERS = (1, 3)  # recoveries, CRC errors of data; replays and flow control come and go
+LINK_COUNTERS = (1, 3)  # recoveries and data CRC errors; replay and flow control errors are routine
 RECOVERY_FIELD = 230
 RECOVERY_NAMES = (
     *("None", "GPU Reset", "Node Reboot", "Drain P2P", "Drain and Reset"),
@@ -46,7 +44,7 @@ RECOVERY_NAMES = (
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One device: its number, what NVML knows it by, and its UUID where the driver tells it."""
+    """A GPU's index, NVML handle and UUID (if the driver reports one)."""
 
     index: int
     handle: Any
@@ -54,43 +52,43 @@ class Gpu:
 
 
 def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
-    """Everything about one GPU. Raises NVMLError when it is lost."""
+    """Yield all readings of one GPU. Raises NVMLError if the GPU is lost."""
 
-    def asked(call: Callable[..., Any], *about: Any) -> Any:
-        """None: not supported by this device or this driver."""
+    def query(call: Callable[..., Any], *arguments: Any) -> Any:
+        """Call an NVML function. Return None if the device or driver does not support it."""
         try:
-            return call(*about)
+            return call(*arguments)
         except nvml.NVMLError as error:
             if error.value == nvml.NVML_ERROR_GPU_IS_LOST:
                 raise
             return None
 
     handle = gpu.handle
-    yield from _temperatures(nvml, handle, asked)
-    if (rows := asked(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
+    yield from _temperatures(nvml, handle, query)
+    if (rows := query(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
         yield _flag("row_remap_pending", rows[2], "warn")
         yield _flag("row_remap_failed", rows[3], "critical")
     status = nvml.c_nvmlEccSramErrorStatus_v1_t()
     status.version = nvml.nvmlEccSramErrorStatus_v1
-    if asked(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
+    if query(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
         yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
-    if (reasons := asked(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
+    if (reasons := query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
         yield _flag("clocks_thermal", reasons & HEAT, "warn")
         yield _flag("clocks_power", reasons & POWER_BRAKE, "warn")
     for kind, which in (("ecc_volatile", 0), ("ecc_aggregate", 1)):
-        count = asked(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
+        count = query(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
         if count is not None:
             yield _counted(gpu, kind, count, rises)
-    if (errors := _link_errors(nvml, handle, asked)) is not None:
+    if (errors := _link_errors(nvml, handle, query)) is not None:
         yield _counted(gpu, "nvlink_errors", errors, rises)
-    if (replays := asked(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
+    if (replays := query(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
         yield _counted(gpu, "pcie_replays", replays, rises, REPLAYS)
-    if (memory := asked(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
+    if (memory := query(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
         yield "memory_used", "info", round(memory.used / memory.total, 4), None, ""
 
 
 def recovery_action(nvml: Any, gpu: Gpu) -> str:
-    """What the driver wants done, in the words of its own Xid 154; "" where it does not say."""
+    """Return the driver's recommended recovery action, worded like Xid 154, or "" if it is unavailable."""
     try:
         (value,) = nvml.nvmlDeviceGetFieldValues(gpu.handle, [RECOVERY_FIELD])
     except nvml.NVMLError:
@@ -102,35 +100,35 @@ def recovery_action(nvml: Any, gpu: Gpu) -> str:
     return f"GPU recovery action changed to {action:#x} ({name})"
 
 
-def _temperatures(nvml: Any, handle: Any, asked: Callable[..., Any]) -> Iterator[Reading]:
-    value = asked(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
+def _temperatures(nvml: Any, handle: Any, query: Callable[..., Any]) -> Iterator[Reading]:
+    value = query(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
     if value is None:  # an older driver
-        value = asked(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
+        value = query(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
     if value is not None:
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
-        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
-        if not limit:  # newer devices only say how far they are from it
-            margin = asked(nvml.nvmlDeviceGetMarginTemperature, handle)
+        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
+        if not limit:  # newer devices report only the margin to the limit
+            margin = query(nvml.nvmlDeviceGetMarginTemperature, handle)
             limit = None if margin is None else value + margin
-        yield _warm(value, limit, "")
-    fields = asked(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
+        yield _temperature(value, limit, "")
+    fields = query(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
     if fields is not None and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
         most = nvml.NVML_TEMPERATURE_THRESHOLD_MEM_MAX
-        limit = asked(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
-        yield _warm(fields[0].value.uiVal, limit, "/memory")
+        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
+        yield _temperature(fields[0].value.uiVal, limit, "/memory")
 
 
-def _warm(value: float, limit: float | None, part: str) -> Reading:
+def _temperature(value: float, limit: float | None, part: str) -> Reading:
     hot = bool(limit) and value >= (limit or 0)
     return "temperature", "warn" if hot else "info", float(value), float(limit) if limit else None, part
 
 
-def _link_errors(nvml: Any, handle: Any, asked: Callable[..., Any]) -> int | None:
-    """Of all links together; None without NVLink."""
+def _link_errors(nvml: Any, handle: Any, query: Callable[..., Any]) -> int | None:
+    """Return the error count summed over all links, or None without NVLink."""
     total: int | None = None
     for link in range(MAX_LINKS):
         for counter in LINK_COUNTERS:
-            count = asked(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
+            count = query(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
             if count is None:
                 break
             total = (total or 0) + int(count)
@@ -141,30 +139,30 @@ def _flag(kind: str, value: int, severity: str) -> Reading:
     return kind, severity if value else "info", 1.0 if value else 0.0, None, ""
 
 
-def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, loud: int = 1) -> Reading:
+def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, warn_increase: int = 1) -> Reading:
     rose = rises.rose((gpu.index, kind), float(value))
-    return kind, "warn" if rose >= loud else "info", float(value), None, ""
+    return kind, "warn" if rose >= warn_increase else "info", float(value), None, ""
 
 
 READ_S = 5.0
-MAX_EVENTS = 256  # at one poll
+MAX_EVENTS = 256  # per poll
 XID, DOUBLE_BIT, RECOVERY_ACTION = 0x8, 0x2, 0x8000
-OF_RECOVERY = 154  # the Xid by which the driver names what it wants done
+RECOVERY_XID = 154  # the Xid with which the driver reports a recovery action
 
 
 class NvmlSource:
-    """Every GPU that the driver lists at the start; one that is missing later has vanished."""
+    """Monitors the GPUs that the driver lists at startup. One that is lost later is reported as vanished."""
 
     name = "nvml"
-    needs = "NVIDIA's driver and the package nvidia-ml-py (`pip install nvidia-ml-py`)"
+    needs = "the NVIDIA driver and the nvidia-ml-py package (`pip install nvidia-ml-py`)"
     interval_s = 1.0
     kinds: Mapping[str, str] = {
-        "xid": "NVIDIA's error codes; a double-bit error is 48, a recovery action 154",
-        "vanished": "a GPU that the driver listed and that it has lost",
-        "temperature": "°C of GPU and memory, by the device's own limits",
-        "ecc_sram_threshold": "1: the device's own limit of SRAM errors is passed",
+        "xid": "NVIDIA Xid error codes; 48 is a double-bit error, 154 a recovery action",
+        "vanished": "the driver has lost a GPU that it listed at startup",
+        "temperature": "GPU and memory temperature in °C, compared with the device's limits",
+        "ecc_sram_threshold": "1 if the device's SRAM error threshold is exceeded",
         **KINDS,
-        "memory_used": "share of the GPU's memory that is used; shown only",
+        "memory_used": "fraction of GPU memory in use; display only",
     }
 
     def __init__(self, place: Place) -> None:
@@ -179,11 +177,11 @@ class NvmlSource:
         try:
             import pynvml
         except ImportError:
-            raise NotHereError("the package nvidia-ml-py") from None
+            raise NotHereError("the nvidia-ml-py package") from None
         try:
             pynvml.nvmlInit()
         except pynvml.NVMLError as error:
-            raise NotHereError(f"NVIDIA's driver ({error})") from None
+            raise NotHereError(f"the NVIDIA driver ({error})") from None
         self._nvml = pynvml
         count = pynvml.nvmlDeviceGetCount()
         if not count:
@@ -192,7 +190,7 @@ class NvmlSource:
         self._listen()
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        yield from self._happened()
+        yield from self._poll_events()
         if now_s < self._due_s:
             return
         self._due_s = now_s + READ_S
@@ -203,7 +201,7 @@ class NvmlSource:
             except self._nvml.NVMLError as error:
                 if error.value != self._nvml.NVML_ERROR_GPU_IS_LOST:
                     raise
-                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost it")
+                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost the GPU")
 
     def close(self) -> None:
         if self._nvml is None:
@@ -223,7 +221,9 @@ class NvmlSource:
     # ---- events -----------------------------------------------------------------------------------
 
     def _listen(self) -> None:
-        """Xids are told by the driver; a device without that facility, or a lost one, has the kernel's log."""
+        """Subscribe to Xid events. Lost GPUs and those without event support are left to the kernel log
+        source.
+        """
         nvml = self._nvml
         if self._events is not None:
             nvml.nvmlEventSetFree(self._events)
@@ -234,27 +234,27 @@ class NvmlSource:
             return
         for gpu in self._gpus:
             try:
-                able = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
-                if wanted := able & (XID | DOUBLE_BIT | RECOVERY_ACTION):
+                supported = nvml.nvmlDeviceGetSupportedEventTypes(gpu.handle)
+                if wanted := supported & (XID | DOUBLE_BIT | RECOVERY_ACTION):
                     nvml.nvmlDeviceRegisterEvents(gpu.handle, wanted, self._events)
             except nvml.NVMLError:
                 continue
 
-    def _happened(self) -> Iterator[SignalSeen]:
+    def _poll_events(self) -> Iterator[SignalSeen]:
         nvml = self._nvml
         if self._events is None:
             return
         end_s = time.monotonic() + self.interval_s
-        without_lost = False
+        resubscribed = False
         for _ in range(MAX_EVENTS):
             try:
                 event = nvml.nvmlEventSetWait_v2(self._events, 0)
             except nvml.NVMLError as error:
-                if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not without_lost:
-                    # The whole set answers so from now on: a new one, of those that are there, hears the others.
-                    # The lost GPU is told of by its readings.
+                if error.value == nvml.NVML_ERROR_GPU_IS_LOST and not resubscribed:
+                    # A lost GPU makes the whole event set fail from now on, so create a new set for the
+                    # remaining GPUs. The periodic readings report the lost one.
                     self._listen()
-                    without_lost = True
+                    resubscribed = True
                     continue
                 if error.value in (nvml.NVML_ERROR_TIMEOUT, nvml.NVML_ERROR_GPU_IS_LOST):
                     return
@@ -262,8 +262,8 @@ class NvmlSource:
             gpu = self._gpu_of(event.device)
             if gpu is None:
                 continue
-            code = {DOUBLE_BIT: 48, RECOVERY_ACTION: OF_RECOVERY}.get(event.eventType, int(event.eventData))
-            detail = recovery_action(nvml, gpu) if code == OF_RECOVERY else ""
+            code = {DOUBLE_BIT: 48, RECOVERY_ACTION: RECOVERY_XID}.get(event.eventType, int(event.eventData))
+            detail = recovery_action(nvml, gpu) if code == RECOVERY_XID else ""
             yield self._signal(gpu, "xid", severity_of_xid(code), code=code, detail=detail)
             if time.monotonic() > end_s:
                 return

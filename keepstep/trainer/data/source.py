@@ -20,6 +20,7 @@ from keepstep.trainer.data.components import (
     is_stateful,
     is_torch_loader,
 )
+from keepstep.trainer.data.generators import with_pipeline_generators
 from keepstep.trainer.data.samplers import own_generators
 from keepstep.trainer.state import generators, serialization
 
@@ -40,13 +41,14 @@ class Source:
     Attributes:
         replay_reason: Why a position within an epoch cannot be saved, or an empty string.
         stateful: The objects whose `load_state_dict` may be called.
+        generators: The random generators that the pipeline holds.
     """
 
     def __init__(self, loader: Any, log: Callable[[str], None]) -> None:
         self._loader = loader
         self._log = log
         self.components = components(loader)
-        self._generators = own_generators(loader, self.components)
+        self.generators = with_pipeline_generators(own_generators(loader, self.components), loader)
         self._is_torchdata = is_instance(loader, "torchdata", "StatefulDataLoader")
         uses_dataset = is_torch_loader(loader) and (self._is_torchdata or not is_stateful(loader))
         root = loader.dataset if uses_dataset else loader
@@ -61,7 +63,7 @@ class Source:
             )
         # StatefulDataLoader.state_dict() creates the first iterator early, and Accelerate always calls it.
         self._started_early = self._is_torchdata and loader._initial_iter_for_state_dict
-        self._checkpoint = None  # what the script loaded into a StatefulDataLoader
+        self._checkpoint = None  # the state that the script loaded into a StatefulDataLoader
         if self._is_torchdata:
             self._checkpoint = loader.state_dict() if self._started_early else loader.next_iter_state
         self._initial = {
@@ -132,7 +134,7 @@ class Source:
         return None if self.replay_reason else self._save(self._holder)
 
     def epoch_state(self, epoch: int) -> dict[str, Any]:
-        """Return what the source carries into `epoch`. Call it before `open`."""
+        """Return the state that the source carries into `epoch`. Call before `open`."""
         saved = checkpoint = None
         if epoch == 0 and self._checkpoint is not None:
             with contextlib.suppress(ValueError, UsageError):  # a replacement then uses its own
@@ -162,11 +164,11 @@ class Source:
 
     def generator_state(self) -> bytes:
         """Return the state of the random generators that the components hold."""
-        return generators.capture_each(self._generators)
+        return generators.capture_each(self.generators)
 
     def load_generator_state(self, state: bytes) -> None:
         """Load a result of `generator_state`."""
-        generators.restore_each(state, self._generators)
+        generators.restore_each(state, self.generators)
 
     def _save(self, holder: Any) -> bytes | None:
         try:

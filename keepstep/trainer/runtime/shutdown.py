@@ -22,6 +22,7 @@ from keepstep.trainer.runtime.error_origin import script_location as own_line
 from keepstep.trainer.runtime.exit_status import leave_status
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
+from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.wire.signals import STACKS_SIGNAL
 
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
@@ -180,6 +181,9 @@ class Ends:
         # gloo's threads must not outlive the interpreter's teardown.
         with session.lock:
             fabric = session.fabric
+        if isinstance(fabric, NcclFabric) and self._progress.closed_gates and session.store is not None:
+            limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
+            fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
         if fabric is not None:
             fabric.cut()
             fabric.wait_aborted()

@@ -1,4 +1,4 @@
-"""The controller's promises: entries are durable before what follows is done, and it ends in order."""
+"""The controller persists entries before it acts, keeps deadlines and handles its own failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from websockets.exceptions import ConnectionClosedError
 
-from keepstep.controller.shutdown import BROKEN
+from keepstep.controller.shutdown import INTERNAL_ERROR_END
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.errors import InvariantError
@@ -24,14 +24,14 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    heard,
     play,
+    receive,
     until,
 )
 
 
-def test_an_entry_is_on_the_disk_before_the_actions_behind_it_are_done(tmp_path: Path) -> None:
-    on_disk_when_said: list[int] = []
+def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
+    on_disk_when_logged: list[int] = []
     machine = ScriptedMachine(
         {
             evt.StopRequested: (
@@ -44,16 +44,16 @@ def test_an_entry_is_on_the_disk_before_the_actions_behind_it_are_done(tmp_path:
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        def look(text: str, level: str) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        def count_entries(text: str, level: str) -> None:
             with LedgerReader(tmp_path / "ledger.sqlite") as reader:
-                on_disk_when_said.append(len(reader.entries()))
+                on_disk_when_logged.append(len(reader.entries()))
 
-        job.controller._say = look
+        job.controller._say = count_entries
         job.controller.request_stop("SIGTERM")
 
-    _, code = play(tmp_path, machine, story)
-    assert code == 5 and on_disk_when_said == [2]
+    _, code = play(tmp_path, machine, scenario)
+    assert code == 5 and on_disk_when_logged == [2]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
         assert [entry.kind for entry in reader.entries()] == ["incident", "generation", "end"]
 
@@ -62,16 +62,16 @@ def progress(step: int) -> evt.NodeProgressed:
     return evt.NodeProgressed(node="n", generation=0, published=step, steps={1: step})
 
 
-def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_path: Path) -> None:
+def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {
-            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Log(text="went on")),
+            evt.NodeProgressed: (act.Persist(kind="incident", body={"number": 7}), act.Log(text="continued")),
             evt.PersistFailed: lambda event: [act.Log(text=event.reason, level="error")],
             evt.StopRequested: (act.Persist(kind="end", body={}), *END),
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             blocker = sqlite3.connect(tmp_path / "ledger.sqlite", isolation_level=None)
             blocker.execute(
@@ -79,17 +79,17 @@ def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_pa
             )
             for step in range(3):
                 await socket.send(encode(progress(step)))
-            await until(lambda: sum(text == "went on" for text, _ in job.said) == 3)
+            await until(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
             status, body = await job.request("GET", "/api/incidents/7")
             assert status == 200 and body["number"] == 7
             blocker.execute("DROP TRIGGER full")
             blocker.close()
             job.controller.request_stop("SIGTERM")
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
 
-    job, _ = play(tmp_path, machine, story)
+    job, _ = play(tmp_path, machine, scenario)
     assert sum(isinstance(event, evt.PersistFailed) for event in machine.told) == 1
-    assert [text for text, level in job.said if level == "error"] == [
+    assert [text for text, level in job.logs if level == "error"] == [
         f"cannot write {tmp_path}/ledger.sqlite: disk full"
     ]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
@@ -99,51 +99,53 @@ def test_a_ledger_that_cannot_be_written_is_said_once_and_the_job_goes_on(tmp_pa
     assert "3 entries before this one could not be written" in entries[0].body
 
 
-def test_deadlines_of_the_machine_are_kept_without_any_event(tmp_path: Path) -> None:
+def test_deadline_fires_without_other_events(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.Ticked: END})
     machine.deadline_s = time.monotonic() + 0.2
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         await running
 
     begun = time.monotonic()
-    _, code = play(tmp_path, machine, story)
+    _, code = play(tmp_path, machine, scenario)
     assert code == 5 and [type(event) for event in machine.told] == [evt.Ticked]
     assert time.monotonic() - begun >= 0.2
 
 
-def break_down(event: Any) -> Sequence[act.Action]:
-    raise InvariantError("the story")
+def crash(event: Any) -> Sequence[act.Action]:
+    raise InvariantError("injected failure")
 
 
-def test_a_broken_machine_ends_the_job_and_stops_the_agents_at_once(tmp_path: Path) -> None:
-    told: list[tuple[str, Any]] = []
+def test_state_machine_crash_ends_the_job_with_a_hard_stop(tmp_path: Path) -> None:
+    changes: list[tuple[str, Any]] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        job.controller.incidents.on_change = lambda event, about: told.append((event, about))
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller.incidents.on_change = lambda event, about: changes.append((event, about))
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert await heard(socket) == Stop(hard=True, exit_code=70, reason="internal error")
+            assert await receive(socket) == Stop(hard=True, exit_code=70, reason="internal error")
 
-    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story)
-    assert code == BROKEN.exit_code and job.said[-1][1] == "error"
-    assert told == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
+    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario)
+    assert code == INTERNAL_ERROR_END.exit_code and job.logs[-1][1] == "error"
+    assert changes == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
 
 
-def test_whoever_comes_back_to_a_broken_controller_is_told_to_try_again_and_not_that_the_job_has_ended(
+def test_crashed_controller_tells_reconnecting_agents_to_retry(
     tmp_path: Path,
 ) -> None:
-    told: list[tuple[str, Any]] = []
+    changes: list[tuple[str, Any]] = []
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
-        job.controller.incidents.on_change = lambda event, about: told.append((event, about))
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller.incidents.on_change = lambda event, about: changes.append((event, about))
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert await running == BROKEN.exit_code
-        with pytest.raises(ConnectionClosedError) as refused:  # the listener is still there
+            assert await running == INTERNAL_ERROR_END.exit_code
+        with pytest.raises(ConnectionClosedError) as rejected:  # the listener is still open
             async with agent(job):
                 pass
-        assert refused.value.rcvd is not None and refused.value.rcvd.code == 1013
+        assert rejected.value.rcvd is not None and rejected.value.rcvd.code == 1013
 
-    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: break_down}), story, outlived=True)
-    assert "the nodes go on alone" in job.said[-1][0] and not told, "it has not ended"
+    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, outlived=True)
+    assert "the nodes continue without a controller" in job.logs[-1][0] and not changes, (
+        "the job has not ended"
+    )

@@ -1,4 +1,4 @@
-"""The ring of collectives: what was entered stays readable by another process, whatever became of the writer."""
+"""The flight recorder's entries are readable by another process, even after the writer is killed."""
 
 from __future__ import annotations
 
@@ -13,78 +13,78 @@ import pytest
 
 from keepstep.errors import WireError
 from keepstep.trainer.distributed import fake_collectives
-from keepstep.wire import flight_recorder as rings
+from keepstep.wire import flight_recorder
 from keepstep.wire.flight_recorder import CODES, KEPT_CALLS, MAX_GROUPS, Ring, group_label, read, waited_ns
 
 
 @pytest.fixture
-def made(tmp_path: Path) -> Ring:
+def recorder(tmp_path: Path) -> Ring:
     return Ring.create(str(tmp_path / "worker-3.ring"), 3)
 
 
-def test_every_collective_that_a_group_answers_has_a_code() -> None:
+def test_every_supported_collective_has_a_code() -> None:
     assert set(fake_collectives.ANSWERS) <= set(CODES)
 
 
-def test_calls_are_numbered_and_marked_as_they_end(made: Ring) -> None:
-    group = made.add_group()
+def test_calls_are_numbered_and_marked_when_they_end(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(2, "0-1#0", "0-1", 2, 1)
     first = group.enter(CODES["allreduce"], 400)
     second = group.enter(CODES["broadcast"], 8)
     group.ended(first)
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert (log.label, log.size, log.group_rank, log.entered(2)) == ("0-1", 2, 1, 2)
     one, two = log.calls
     assert (one.operation, one.bytes, one.sequence, one.generation) == ("allreduce", 400, 1, 2)
     assert one.ended_ns >= one.entered_ns > 0 and two.ended_ns == 0 and not two.failed
     group.failed(second)
-    assert read(made.copy())[0].calls[1].failed
+    assert read(recorder.copy())[0].calls[1].failed
 
 
-def test_the_last_hundred_are_kept_and_the_count_goes_on(made: Ring) -> None:
-    group = made.add_group()
+def test_last_hundred_calls_are_kept_and_numbering_continues(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     for _ in range(1000):
         group.ended(group.enter(CODES["allreduce"], 4))
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert len(log.calls) == KEPT_CALLS and log.calls[-1].sequence == log.entered(0) == 1000
     assert [call.sequence for call in log.calls] == list(range(901, 1001))
 
 
-def test_a_late_mark_never_falls_on_a_newer_call(made: Ring) -> None:
-    group = made.add_group()
+def test_late_completion_does_not_mark_a_newer_call(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     old = group.enter(CODES["allreduce"], 4)
     for _ in range(128):
         group.enter(CODES["allreduce"], 4)
     group.ended(old)
-    assert all(call.ended_ns == 0 for call in read(made.copy())[0].calls)
+    assert all(call.ended_ns == 0 for call in read(recorder.copy())[0].calls)
 
 
-def test_a_new_generation_counts_from_one_and_keeps_what_went_before(made: Ring) -> None:
-    group = made.add_group()
+def test_new_generation_restarts_numbering_and_keeps_older_calls(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.enter(CODES["allreduce"], 4)
     group.enter(CODES["allreduce"], 4)
     group.begin(1, "k", "0-1", 2, 0)
     group.enter(CODES["barrier"], 0)
-    (log,) = read(made.copy())
+    (log,) = read(recorder.copy())
     assert [(call.generation, call.sequence) for call in log.calls] == [(0, 1), (0, 2), (1, 1)]
     assert log.entered(0) == 2 and log.entered(1) == 1 and log.entered(7) == 0
 
 
-def test_sends_and_receives_name_the_other_side_and_take_no_number(made: Ring) -> None:
-    group = made.add_group()
+def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.enter(CODES["recv"], 64, 1)
     group.enter(CODES["recv_anysource"], 64, -1)
     group.enter(CODES["allreduce"], 4)
-    calls = read(made.copy())[0].calls
+    calls = read(recorder.copy())[0].calls
     assert [(c.operation, c.peer, c.sequence) for c in calls] == [
         ("recv", 1, 0),
         ("recv_anysource", -1, 0),
@@ -92,42 +92,42 @@ def test_sends_and_receives_name_the_other_side_and_take_no_number(made: Ring) -
     ]
 
 
-def test_groups_beyond_the_room_go_unrecorded(made: Ring) -> None:
-    assert all(made.add_group() for _ in range(MAX_GROUPS))
-    assert made.add_group() is None
+def test_groups_beyond_the_limit_are_not_recorded(recorder: Ring) -> None:
+    assert all(recorder.add_group() for _ in range(MAX_GROUPS))
+    assert recorder.add_group() is None
 
 
-def waited(ring: Ring) -> int:
-    return waited_ns(ring.copy(), time.monotonic_ns())
+def waited(recorder: Ring) -> int:
+    return waited_ns(recorder.copy(), time.monotonic_ns())
 
 
-def test_who_waits_is_told_by_the_newest_call_alone(made: Ring) -> None:
-    assert waited(made) == 0
-    group = made.add_group()
+def test_wait_time_depends_only_on_the_latest_call(recorder: Ring) -> None:
+    assert waited(recorder) == 0
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
-    assert waited(made) == 0
+    assert waited(recorder) == 0
     forgotten = group.enter(CODES["allreduce"], 4)
-    assert 0 < waited(made) < waited(made)
+    assert 0 < waited(recorder) < waited(recorder)
     group.ended(group.enter(CODES["allreduce"], 4))
-    assert waited(made) == 0
+    assert waited(recorder) == 0
     group.ended(forgotten)
 
 
-def test_a_call_that_failed_was_waited_for_until_then(made: Ring) -> None:
-    group = made.add_group()
+def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: Ring) -> None:
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     group.failed(group.enter(CODES["allreduce"], 4))
-    (call,) = read(made.copy())[0].calls
-    assert waited(made) == waited(made) == call.ended_ns - call.entered_ns > 0
+    (call,) = read(recorder.copy())[0].calls
+    assert waited(recorder) == waited(recorder) == call.ended_ns - call.entered_ns > 0
     group.ended(group.enter(CODES["allreduce"], 4))
-    assert waited(made) == 0
+    assert waited(recorder) == 0
 
 
-def test_a_call_costs_microseconds_so_that_no_job_need_do_without(made: Ring) -> None:
-    """One or two, in fact (benchmarks/ring.py); the bound leaves room for a slow machine."""
-    group = made.add_group()
+def test_recording_a_call_takes_microseconds(recorder: Ring) -> None:
+    """It typically takes 1-2 us. The bound leaves room for a slow machine."""
+    group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
     began_s = time.process_time()
@@ -136,7 +136,7 @@ def test_a_call_costs_microseconds_so_that_no_job_need_do_without(made: Ring) ->
     assert time.process_time() - began_s < 20_000 * 20e-6
 
 
-def test_a_killed_writer_leaves_its_calls(tmp_path: Path) -> None:
+def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:
     path = tmp_path / "worker-1.ring"
     code = (
         "import os, signal, sys; from keepstep.wire.flight_recorder import Ring, CODES\n"
@@ -152,16 +152,16 @@ def test_a_killed_writer_leaves_its_calls(tmp_path: Path) -> None:
     assert os.stat(path).st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_is_no_ring_is_refused(tmp_path: Path) -> None:
+def test_file_in_another_format_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.ring").write_bytes(b"\0" * 100)
-    with pytest.raises(WireError, match="not a ring"):
+    with pytest.raises(WireError, match="not a flight recorder"):
         Ring.open(str(tmp_path / "x.ring"))
 
 
-def test_rubbish_is_read_without_an_error() -> None:
-    rubbish = os.urandom(2 * rings._SECTION_BYTES + 4096)
-    read(rubbish)
-    waited_ns(rubbish, time.monotonic_ns())
+def test_corrupt_snapshot_is_read_without_error() -> None:
+    garbage = os.urandom(2 * flight_recorder._SECTION_BYTES + 4096)
+    read(garbage)
+    waited_ns(garbage, time.monotonic_ns())
     assert read(b"") == []
 
 

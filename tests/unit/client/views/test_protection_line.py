@@ -1,4 +1,4 @@
-"""`keepstep status` says when a failure would not be repaired, and of whom."""
+"""`keepstep status` warns when a failure would not be recovered, and names the ranks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from keepstep.client.views.status import progress_line, protection_line
 
 
-def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
-    protection = {"on": True, "reason": "", "ranks": [], **shield}
+def status(mode: str = "run", **overrides: Any) -> dict[str, Any]:
+    protection = {"on": True, "reason": "", "ranks": [], **overrides}
     return {
         "mode": mode,
         "state": "running",
@@ -23,17 +23,22 @@ def status(mode: str = "run", **shield: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("picture", "said"),
+    ("job_status", "expected"),
     [
         (status(), ""),
-        (status("observe", on=False, reason="mode observe"), "observe: failures are watched and told"),
+        (status("observe", on=False, reason="mode observe"), "observe mode: failures are detected and reported"),
         (status(on=False, reason="twins differ"), "protection off: twins differ"),
         (status(on=False, reason="full", ranks=[3]), "protection off for rank 3: full"),
         (status(on=False, reason="full", ranks=list(range(20))), "protection off for rank 0, 1, 2, 3, 4, 5, 6, 7, ...: full"),
         ({**status(), "protection": None}, ""),
     ],
 )  # fmt: skip
-def test_the_line_about_protection(picture: dict[str, Any], said: str) -> None:
-    line = protection_line(picture)
-    assert line.startswith(said) and bool(line) == bool(said)
-    assert progress_line(picture).endswith(line)
+def test_protection_line_gives_reason_and_ranks(job_status: dict[str, Any], expected: str) -> None:
+    line = protection_line(job_status)
+    assert line.startswith(expected) and bool(line) == bool(expected)
+    assert progress_line(job_status).endswith(line)
+
+
+def test_ranks_of_a_script_without_init_are_not_reported_as_spares() -> None:
+    job_status = {**status(on=False, reason="no init"), "generation": None, "workers": [{"rank": None}] * 2}
+    assert progress_line(job_status) == "protection off: no init"

@@ -1,4 +1,4 @@
-"""The controller's promises to its agents: order, patience and bounds; and that only friends get in."""
+"""Agent connections: ordering, reconnection, limits and authentication."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from keepstep.controller.agents import batching, connection
+from keepstep.controller.agents.connection import HEARTBEAT
 from keepstep.controller.agents.heartbeats import Heartbeats
 from keepstep.core import actions as act
 from keepstep.core import events as evt
@@ -28,13 +29,13 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    heard,
     play,
+    receive,
     until,
 )
 
 
-def test_actions_reach_the_agent_of_the_node_in_order_and_its_events_come_back(tmp_path: Path) -> None:
+def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_path: Path) -> None:
     generation = Generation(number=0, ranks=(4, 5), fresh=True)
     machine = ScriptedMachine(
         {
@@ -50,10 +51,10 @@ def test_actions_reach_the_agent_of_the_node_in_order_and_its_events_come_back(t
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            got = [await heard(socket) for _ in range(5)]
-            assert [type(one) for one in got] == [
+            got = [await receive(socket) for _ in range(5)]
+            assert [type(item) for item in got] == [
                 act.StartWorker,
                 act.StandBy,
                 act.Announce,
@@ -62,41 +63,42 @@ def test_actions_reach_the_agent_of_the_node_in_order_and_its_events_come_back(t
             ]
             assert got[2].generation == generation
             await socket.send(encode(evt.WorkerExited(worker=4, status=-9, first_evidence_s=-1.5)))
-            assert await heard(socket) == Stop(hard=False, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[0] == evt.AgentJoined(node="n", slots=3, workers=())
     exited = machine.told[1]
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
     assert exited.first_evidence_s is not None
     assert 1.5 <= time.monotonic() - exited.first_evidence_s < DEADLINE_S, (
-        "an age, counted back from our clock"
+        "the age is converted to the controller's clock"
     )
 
 
-def test_reports_that_are_taken_at_once_stay_in_order_with_all_others(
+def test_batched_reports_stay_in_order_with_other_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "FEW_AGENTS", 0)
+    monkeypatch.setattr(batching, "BATCHING_THRESHOLD", 0)
     steps = [evt.NodeProgressed(node="n", generation=0, published=n, steps={4: n}) for n in (1, 2)]
     exits = [evt.WorkerExited(worker=worker, status=-9) for worker in (5, 6)]
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             for event in (steps[0], exits[0], steps[1], exits[1]):
                 await socket.send(encode(event))
             await until(lambda: exits[1] in machine.told)
             job.controller.request_stop("SIGTERM", hard=True)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert machine.told[1:5] == [steps[0], exits[0], steps[1], exits[1]]
 
 
-def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declared_lost(
+def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
     tmp_path: Path,
 ) -> None:
-    # What was said before the machine knew of the return was meant for another agent, perhaps a dead one.
+    # Messages from before the state machine saw the reconnection were meant for a previous, possibly dead,
+    # agent.
     machine = ScriptedMachine(
         {
             evt.WorkerIdle: (act.StartWorker(worker=7, node="n", slot=1, reason="r"),),
@@ -108,18 +110,18 @@ def test_a_returning_agent_gets_what_is_said_after_its_return_and_is_not_declare
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
         await until(lambda: len(machine.told) == 2)
         await job.controller._events.put(evt.WorkerIdle(worker=1, readiness="warm"))
         await until(lambda: len(machine.told) == 3)
         async with agent(job, AgentHello(**{**_fields(HELLO), "workers": (8,)})) as socket:
-            assert (await heard(socket)).worker == 8
+            assert (await receive(socket)).worker == 8
             job.controller.request_stop("SIGTERM")
-            assert isinstance(await heard(socket), Stop)
+            assert isinstance(await receive(socket), Stop)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [type(event) for event in machine.told[:4]] == [
         *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerIdle, evt.AgentJoined)
     ]
@@ -130,52 +132,52 @@ def _fields(hello: AgentHello) -> dict[str, Any]:
     return {name: getattr(hello, name) for name in hello.__dataclass_fields__}
 
 
-def test_an_agent_that_says_nothing_is_silent_until_it_speaks(tmp_path: Path) -> None:
+def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.HeartbeatResumed: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             for _ in range(15):
                 await asyncio.sleep(0.1)
-                await socket.pong()
+                await socket.send(HEARTBEAT)
             assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
             await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.told))
-            await socket.pong()
+            await socket.send(HEARTBEAT)
             await running
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     silent = next(event for event in machine.told if isinstance(event, evt.HeartbeatMissed))
     assert silent.node == "n" and silent.silent_s > 1.0
 
 
-def test_a_controller_whose_loop_stood_still_calls_nobody_silent(tmp_path: Path) -> None:
+def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             await until(lambda: bool(machine.told))
             time.sleep(2.5)
-            await socket.pong()
+            await socket.send(HEARTBEAT)
             await asyncio.sleep(0.3)
             job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
 
 
-def test_agents_are_told_to_speak_less_often_when_there_are_many() -> None:
-    told: list[Any] = []
+def test_intervals_grow_with_the_number_of_agents() -> None:
+    events: list[Any] = []
     links = {f"n{number}": connection.AgentLink(f"n{number}") for number in range(1000)}
-    beats = Heartbeats(links, SPEC, told.append, 1.0)
+    beats = Heartbeats(links, SPEC, events.append, 1.0)
     first, last = links["n0"], links["n999"]
     first.heartbeat_s, first._tasks = 0.25, (object(),)  # type: ignore[assignment]
     assert beats.welcome(last).heartbeat_s == 0.5 == first.heartbeat_s
-    told_anew = first._waiting.get_nowait()
-    assert (told_anew.heartbeat_s, told_anew.progress_s) == (0.5, 5.0)
-    assert beats.welcome(last).heartbeat_s == 0.5 and first._waiting.empty(), "told once"
+    update = first._queue.get_nowait()
+    assert (update.heartbeat_s, update.progress_s) == (0.5, 5.0)
+    assert beats.welcome(last).heartbeat_s == 0.5 and first._queue.empty(), "sent only once"
 
 
-def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp_path: Path) -> None:
+def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None:
     flood = [act.StandBy(worker=4, rehearse_rank=1)] * (connection.MAX_WAITING_MESSAGES + 50)
     machine = ScriptedMachine(
         {
@@ -185,7 +187,7 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         }
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
         await until(lambda: not job.controller._links["n"].connected)
@@ -194,12 +196,12 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         )
         await running
 
-    play(tmp_path, machine, story)
-    assert "takes no messages" in machine.told[-1].reason  # type: ignore[union-attr]
+    play(tmp_path, machine, scenario)
+    assert "has stopped reading messages" in machine.told[-1].reason  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
-    ("first", "code", "said"),
+    ("first", "code", "expected"),
     [
         (encode(AgentHello(**{**_fields(HELLO), "token": "guess"})), 4401, "token"),
         (encode(AgentHello(**{**_fields(HELLO), "token": ""})), 4401, "token"),
@@ -209,21 +211,21 @@ def test_an_agent_that_takes_no_messages_is_lost_and_the_queue_stays_bounded(tmp
         (b"", 4400, "JSON"),
     ],
 )
-def test_a_stranger_is_turned_away_with_the_reason(
-    tmp_path: Path, first: bytes, code: int, said: str
+def test_invalid_first_message_is_rejected_with_the_reason(
+    tmp_path: Path, first: bytes, code: int, expected: str
 ) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with connect(job.websocket_url, proxy=None) as socket:
             await socket.send(first)
             with pytest.raises(ConnectionClosed) as closed:
-                await heard(socket)
+                await receive(socket)
         assert closed.value.rcvd is not None and closed.value.rcvd.code == code
-        assert said in closed.value.rcvd.reason and TOKEN not in closed.value.rcvd.reason
+        assert expected in closed.value.rcvd.reason and TOKEN not in closed.value.rcvd.reason
         job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [type(event) for event in machine.told] == [evt.StopRequested]
 
 
@@ -237,60 +239,60 @@ def test_a_stranger_is_turned_away_with_the_reason(
         b'{"type": "WorkerParked"}',
     ],
 )
-def test_an_agent_that_says_what_it_may_not_is_cut_off(tmp_path: Path, message: bytes) -> None:
+def test_forbidden_message_closes_the_connection(tmp_path: Path, message: bytes) -> None:
     machine = ScriptedMachine({evt.StopRequested: END, evt.AgentLost: ()})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             await socket.send(message)
             with pytest.raises(ConnectionClosed) as closed:
-                await heard(socket)
+                await receive(socket)
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 4400
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
     assert [event.signal for event in machine.told if isinstance(event, evt.StopRequested)] == ["SIGINT"]
 
 
-def test_a_message_beyond_the_size_limit_closes_the_connection(tmp_path: Path) -> None:
+def test_oversized_message_closes_the_connection(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             with contextlib.suppress(ConnectionClosed):
                 await socket.send(bytes((16 << 20) + 1))
             with pytest.raises(ConnectionClosed):
-                await heard(socket)
+                await receive(socket)
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
-def test_a_newer_connection_of_a_node_replaces_the_older_one(tmp_path: Path) -> None:
+def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
     machine = ScriptedMachine(
         {evt.WorkerIdle: (act.StartWorker(worker=3, node="n", slot=0, reason="r"),), evt.StopRequested: END}
     )
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as old, agent(job) as new:
             with pytest.raises(ConnectionClosed):
-                await heard(old)
+                await receive(old)
             await new.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            assert (await heard(new)).worker == 3
+            assert (await receive(new)).worker == 3
             job.controller.request_stop("SIGINT")
-            assert isinstance(await heard(new), Stop)
+            assert isinstance(await receive(new), Stop)
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)
 
 
-def test_a_second_stop_while_agents_leave_is_a_hard_one(tmp_path: Path) -> None:
+def test_second_stop_during_shutdown_is_hard(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
-    async def story(job: Job, running: asyncio.Task[int]) -> None:
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             job.controller.request_stop("SIGINT")
-            assert await heard(socket) == Stop(hard=False, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
             job.controller.request_stop("SIGINT", hard=True)
-            assert await heard(socket) == Stop(hard=True, exit_code=5, reason="over")
+            assert await receive(socket) == Stop(hard=True, exit_code=5, reason="over")
 
-    play(tmp_path, machine, story)
+    play(tmp_path, machine, scenario)

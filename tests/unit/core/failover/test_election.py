@@ -1,4 +1,4 @@
-"""Deputies of a controller: whatever is lost, late or killed, no two controllers rely on different entries."""
+"""Ledger replication and election: no two controllers commit different entries, whatever fails."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, R
 NODES = ("a", "b", "c", "d", "e")
 
 
-def test_two_of_three_settle_an_entry() -> None:
-    council = Council(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
-    assert council.settled(3) and not council.settled(4)
-    assert Council().settled(100), "alone it needs nobody"
+def test_two_of_three_voters_commit_an_entry() -> None:
+    quorum = Council(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
+    assert quorum.settled(3) and not quorum.settled(4)
+    assert Council().settled(100), "a single voter is a majority"
 
 
-def test_seats_change_one_by_one_and_only_where_most_remain_able() -> None:
-    council = Council()
+def test_membership_changes_one_voter_at_a_time_and_keeps_a_quorum() -> None:
+    quorum = Council()
     seen = []
-    for wanted, able, gone in (
+    for wanted, responsive, gone in (
         *(("", "a", ""), ("ab", "abc", ""), ("ab", "abc", ""), ("ab", "abc", "")),
         *(
             ("bc", "bc", "a"),
@@ -35,17 +35,17 @@ def test_seats_change_one_by_one_and_only_where_most_remain_able() -> None:
             ("", "c", ""),
         ),
     ):
-        if (seats := council.next_seats(wanted, able, gone)) is not None:
-            council.seats = seats
-        seen.append("".join(council.deputies))
+        if (seats := quorum.next_seats(wanted, responsive, gone)) is not None:
+            quorum.seats = seats
+        seen.append("".join(quorum.deputies))
     assert seen == ["", "a", "ab", "ab", "b", "bc", "bcd", "cd", "c", ""]
-    heir = Council(seat="a", seats=(FIRST_SEAT, "a", "b"))
-    assert heir.next_seats((), "b", ()) == ("a", "b"), "not the one that is able"
+    successor = Council(seat="a", seats=(FIRST_SEAT, "a", "b"))
+    assert successor.next_seats((), "b", ()) == ("a", "b"), "the responsive follower stays"
     stuck = Council(seats=(FIRST_SEAT, "a", "b"))
-    assert stuck.next_seats((), (), "ab") is None, "whoever comes back first must still be asked"
+    assert stuck.next_seats((), (), "ab") is None, "no change without a responsive majority"
 
 
-def test_most_deputies_play_ranks() -> None:
+def test_at_most_half_of_the_followers_have_no_ranks() -> None:
     found = [
         ("", "xyz"),
         ("a", ""),
@@ -58,123 +58,127 @@ def test_most_deputies_play_ranks() -> None:
     assert ["".join(best_deputies(*one)) for one in found] == ["", "", "ax", "abxy", "ab", "abcx", "abcd"]
 
 
-def order(*hashes: str, term: int = 1, after: int = 0, before: str = "", whole: bool = True) -> AppendEntries:
+def request(
+    *hashes: str, term: int = 1, after: int = 0, before: str = "", whole: bool = True
+) -> AppendEntries:
     seats = (FIRST_SEAT, "a", "b")
     return AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=whole
     )
 
 
-def test_a_deputy_takes_what_fits_and_says_what_it_has() -> None:
-    deputy = Deputy("a")
-    assert deputy.keep(order("1", "2")) == AppendEntriesReply(ok=True, term=1, length=2, head="2")
-    assert deputy.keep(order("4", after=3, before="3")) == AppendEntriesReply(
+def test_follower_appends_matching_entries_and_reports_its_length() -> None:
+    follower = Deputy("a")
+    assert follower.keep(request("1", "2")) == AppendEntriesReply(ok=True, term=1, length=2, head="2")
+    assert follower.keep(request("4", after=3, before="3")) == AppendEntriesReply(
         ok=False, term=1, length=2, head="2"
     )
-    assert deputy.keep(order("2'", "3'", after=1, before="1", term=2)).ok
-    assert deputy.hashes == ["1", "2'", "3'"]
-    assert deputy.keep(order("1", "2")) == AppendEntriesReply(ok=False, term=2, length=3, head="3'"), (
+    assert follower.keep(request("2'", "3'", after=1, before="1", term=2)).ok
+    assert follower.hashes == ["1", "2'", "3'"]
+    assert follower.keep(request("1", "2")) == AppendEntriesReply(ok=False, term=2, length=3, head="3'"), (
         "an old controller"
     )
-    assert deputy.keep(order("2'", after=1, before="1", term=2)).ok
-    assert deputy.hashes == ["1", "2'", "3'"], "an order that came late takes nothing away"
-    assert deputy.keep(order("2'", after=1, before="1", term=3)).ok
-    assert deputy.hashes == ["1", "2'"], "a new controller knows of no third entry"
+    assert follower.keep(request("2'", after=1, before="1", term=2)).ok
+    assert follower.hashes == ["1", "2'", "3'"], "a late request does not truncate"
+    assert follower.keep(request("2'", after=1, before="1", term=3)).ok
+    assert follower.hashes == ["1", "2'"], "the new controller has no third entry"
 
 
-def test_another_job_in_the_same_place_begins_anew() -> None:
-    deputy = Deputy("a", Promise(ledger="earlier", term=7, kept_term=7, seats=("a",)), ("x",))
-    assert deputy.keep(order("1")).ok
-    assert deputy.hashes == ["1"] and deputy.promise.term == 1
+def test_different_ledger_resets_the_follower() -> None:
+    follower = Deputy("a", Promise(ledger="earlier", term=7, kept_term=7, seats=("a",)), ("x",))
+    assert follower.keep(request("1")).ok
+    assert follower.hashes == ["1"] and follower.promise.term == 1
 
 
-def test_a_vote_goes_to_one_who_lacks_nothing_once_a_term_and_not_while_the_controller_is_there() -> None:
+def test_vote_requires_a_complete_ledger_a_lost_controller_and_no_recent_vote() -> None:
     a, b = Deputy("a"), Deputy("b")
-    a.keep(order("1"))
-    b.keep(order("1", "2"))
+    a.keep(request("1"))
+    b.keep(request("1", "2"))
     assert not b.votes_for(a.ballot(trial=True), alone=True, now_s=0), "it lacks an entry"
     trial = b.ballot(trial=True)
     assert not a.votes_for(trial, alone=False, now_s=0)
     assert a.votes_for(trial, alone=True, now_s=0)
-    assert (a.promise.term, b.promise.term) == (1, 1), "a trial binds nobody"
+    assert (a.promise.term, b.promise.term) == (1, 1), "a pre-vote changes no term"
     assert a.votes_for(b.ballot(trial=False), alone=True, now_s=0)
     other = Deputy("c", Promise(ledger="l", term=2, kept_term=1, seats=("a", "b", "c")), ("1", "2"))
-    assert not a.votes_for(other.ballot(trial=False), alone=True, now_s=5), "its choice is on its way"
+    assert not a.votes_for(other.ballot(trial=False), alone=True, now_s=5), (
+        "it has just voted for another candidate"
+    )
     assert a.votes_for(other.ballot(trial=False), alone=True, now_s=60)
-    assert not Deputy("d").votes_for(trial, alone=True, now_s=0), "it has no seat"
+    assert not Deputy("d").votes_for(trial, alone=True, now_s=0), "it is not a voter"
 
 
-def test_who_held_a_later_controllers_whole_ledger_beats_a_longer_copy_of_an_earlier_one() -> None:
+def test_newer_term_wins_over_a_longer_ledger() -> None:
     older, newer = Deputy("a"), Deputy("b")
-    older.keep(order("1", "2", "3"))
-    newer.keep(order("1", "2'", term=2))
+    older.keep(request("1", "2", "3"))
+    newer.keep(request("1", "2'", term=2))
     assert older.votes_for(newer.ballot(trial=True), alone=True, now_s=0)
     assert not newer.votes_for(older.ballot(trial=True), alone=True, now_s=0)
 
 
-def test_only_a_whole_ledger_counts_and_a_newer_controller_ends_us() -> None:
-    council = Council(seats=(FIRST_SEAT, "a", "b"))
-    deputy = Deputy("a")
-    part = order("1", "2", whole=False)
-    council.answered("a", part, deputy.keep(part))
-    assert not council.settled(2)
-    council.answered("a", order("1", "2"), deputy.keep(order("1", "2")))
-    assert council.settled(2)
-    deputy.keep(order("1", "2", term=2))
-    council.answered("a", order("1", "2"), deputy.keep(order("1", "2")))
-    assert council.superseded and not council.settled(2)
+def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
+    quorum = Council(seats=(FIRST_SEAT, "a", "b"))
+    follower = Deputy("a")
+    part = request("1", "2", whole=False)
+    quorum.answered("a", part, follower.keep(part))
+    assert not quorum.settled(2)
+    quorum.answered("a", request("1", "2"), follower.keep(request("1", "2")))
+    assert quorum.settled(2)
+    follower.keep(request("1", "2", term=2))
+    quorum.answered("a", request("1", "2"), follower.keep(request("1", "2")))
+    assert quorum.superseded and not quorum.settled(2)
 
 
-def test_a_lone_deputy_is_waited_for_only_until_it_knows_that_it_is_alone() -> None:
-    council = Council()
-    council.reseat((FIRST_SEAT, "a"), 3)
-    assert council.settled(9), "it died before a second one had a seat"
-    council.reseat((FIRST_SEAT, "a", "b"), 10)
-    assert not council.settled(10)
-    council.held["a"] = 10
-    council.reseat((FIRST_SEAT, "a"), 11)
-    assert not council.settled(11), "a and b may have elected one of them"
-    council.held["a"] = 11
-    assert council.settled(20)
+def test_single_follower_must_acknowledge_only_the_removal_of_the_other() -> None:
+    quorum = Council()
+    quorum.reseat((FIRST_SEAT, "a"), 3)
+    assert quorum.settled(9), "it died before a second follower was added"
+    quorum.reseat((FIRST_SEAT, "a", "b"), 10)
+    assert not quorum.settled(10)
+    quorum.held["a"] = 10
+    quorum.reseat((FIRST_SEAT, "a"), 11)
+    assert not quorum.settled(11), "a and b may have elected one of them"
+    quorum.held["a"] = 11
+    assert quorum.settled(20)
 
 
-def test_an_order_that_comes_late_brings_no_dismissed_deputy_back() -> None:
-    deputy = Deputy("a")
-    deputy.keep(replace(order("1", "2"), seats=(FIRST_SEAT, "a")))
-    deputy.keep(order("1"))
-    assert deputy.promise.seats == (FIRST_SEAT, "a")
+def test_late_request_does_not_restore_a_removed_voter() -> None:
+    follower = Deputy("a")
+    follower.keep(replace(request("1", "2"), seats=(FIRST_SEAT, "a")))
+    follower.keep(request("1"))
+    assert follower.promise.seats == (FIRST_SEAT, "a")
 
 
-def test_where_the_controller_runs_the_copy_is_void() -> None:
-    deputy = Deputy("a")
-    deputy.keep(order("1"))
-    deputy.give_up_seat()
+def test_follower_that_gave_up_its_seat_does_not_vote() -> None:
+    follower = Deputy("a")
+    follower.keep(request("1"))
+    follower.give_up_seat()
     other = Deputy("b", Promise(ledger="l", term=1, kept_term=1, seats=("a", "b")), ("1",))
-    assert not deputy.seated and not deputy.votes_for(other.ballot(trial=True), alone=True, now_s=0)
+    assert not follower.seated and not follower.votes_for(other.ballot(trial=True), alone=True, now_s=0)
 
 
-# ---- everything that can go wrong between them --------------------------------------------------------
+# ---- randomized failures -------------------------------------------------------------------------
 
 
 @dataclass
 class Controller:
-    """One controller: its ledger as a chain of hashes, and its council."""
+    """One controller, with its ledger as a chain of hashes."""
 
-    council: Council
+    quorum: Council
     ledger: list[str]
     alive: bool = True
-    since: int = field(default=0)  # how many entries it began with
+    since: int = field(default=0)  # initial number of entries
 
     def write(self, content: str) -> None:
         before = self.ledger[-1] if self.ledger else ""
         self.ledger.append(hashlib.sha256(f"{before}{content}".encode()).hexdigest()[:12])
 
-    def order(self, after: int, count: int) -> AppendEntries:
+    def request(self, after: int, count: int) -> AppendEntries:
         hashes = tuple(self.ledger[after : after + count])
         return AppendEntries(
             ledger=self.ledger[0],
-            term=self.council.term,
-            seats=self.council.seats,
+            term=self.quorum.term,
+            seats=self.quorum.seats,
             after=after,
             before=self.ledger[after - 1] if after else "",
             hashes=hashes,
@@ -183,7 +187,7 @@ class Controller:
 
 
 class World:
-    """Controllers and deputies with a network that loses, delays, repeats and reorders."""
+    """Controllers and followers on a network that drops, delays, duplicates and reorders messages."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -191,17 +195,19 @@ class World:
         first = Controller(Council(), [])
         first.write("first")
         self.controllers = [first]
-        self.orders: list[tuple[Controller, str, AppendEntries]] = []
+        self.requests: list[tuple[Controller, str, AppendEntries]] = []
         self.answers: list[tuple[Controller, str, AppendEntries, AppendEntriesReply]] = []
-        self.relied_on: list[str] = []
+        self.committed: list[str] = []
         self.elections = 0
 
     def check(self) -> None:
         for one in self.controllers:
-            if one.alive and one.council.settled(len(one.ledger)):
-                common = min(len(one.ledger), len(self.relied_on))
-                assert one.ledger[:common] == self.relied_on[:common], "two rely on different entries"
-                self.relied_on = max(self.relied_on, one.ledger, key=len).copy()
+            if one.alive and one.quorum.settled(len(one.ledger)):
+                common = min(len(one.ledger), len(self.committed))
+                assert one.ledger[:common] == self.committed[:common], (
+                    "two controllers committed different entries"
+                )
+                self.committed = max(self.committed, one.ledger, key=len).copy()
 
     def step(self) -> None:
         usual = (self.write, *3 * (self.send, self.deliver, self.hear), self.reseat)
@@ -214,47 +220,47 @@ class World:
 
     def write(self) -> None:
         one = self.one()
-        if one is not None and (one.council.settled(len(one.ledger)) or self.random.random() < 0.5):
-            one.write(f"{one.council.term} {self.random.random()}")
+        if one is not None and (one.quorum.settled(len(one.ledger)) or self.random.random() < 0.5):
+            one.write(f"{one.quorum.term} {self.random.random()}")
 
     def send(self) -> None:
         if (one := self.one()) is not None:
             after = self.random.choice((0, 0, len(one.ledger) - 1, self.random.randrange(len(one.ledger))))
-            to = self.random.choice((*one.council.deputies, *one.council.deputies, *NODES))
-            if to in self.deputies and to != one.council.seat:
-                self.orders.append((one, to, one.order(after, self.random.choice((2, 1000, 1000)))))
+            to = self.random.choice((*one.quorum.deputies, *one.quorum.deputies, *NODES))
+            if to in self.deputies and to != one.quorum.seat:
+                self.requests.append((one, to, one.request(after, self.random.choice((2, 1000, 1000)))))
 
     def among(self, waiting: Sequence[object]) -> int:
-        """Mostly one of the newest; any other is late."""
+        """Pick a message to deliver, usually one of the newest."""
         oldest = max(0, len(waiting) - 4) if self.random.random() < 0.8 else 0
         return self.random.randrange(oldest, len(waiting))
 
     def deliver(self) -> None:
-        if self.orders:
-            at = self.among(self.orders)
-            one, to, order = self.orders[at]
-            if self.random.random() < 0.9:  # else it comes once more
-                del self.orders[at]
-            self.answers.append((one, to, order, self.deputies[to].keep(order)))
+        if self.requests:
+            at = self.among(self.requests)
+            one, to, request = self.requests[at]
+            if self.random.random() < 0.9:  # otherwise it is duplicated
+                del self.requests[at]
+            self.answers.append((one, to, request, self.deputies[to].keep(request)))
 
     def hear(self) -> None:
         if self.answers:
-            one, deputy, order, kept = self.answers.pop(self.among(self.answers))
-            one.council.answered(deputy, order, kept)
-            one.alive = one.alive and not one.council.superseded
+            one, follower, request, reply = self.answers.pop(self.among(self.answers))
+            one.quorum.answered(follower, request, reply)
+            one.alive = one.alive and not one.quorum.superseded
 
     def reseat(self) -> None:
         one = self.one()
-        if one is None or not one.council.settled(len(one.ledger)) or len(one.ledger) == one.since:
+        if one is None or not one.quorum.settled(len(one.ledger)) or len(one.ledger) == one.since:
             return
-        nodes = [name for name in NODES if name != one.council.seat]
-        able = self.random.sample(nodes, self.random.choice((0, 2, 3, *5 * (len(nodes),))))
-        wanted = able[: self.random.choice((0, 2, 4, 4, 4))]
+        nodes = [name for name in NODES if name != one.quorum.seat]
+        responsive = self.random.sample(nodes, self.random.choice((0, 2, 3, *5 * (len(nodes),))))
+        wanted = responsive[: self.random.choice((0, 2, 4, 4, 4))]
         gone = self.random.sample(nodes, self.random.random() < 0.2)
-        seats = one.council.next_seats(wanted, able, gone)
+        seats = one.quorum.next_seats(wanted, responsive, gone)
         if seats is not None:
             one.write(f"seats {seats}")
-            one.council.reseat(seats, len(one.ledger))
+            one.quorum.reseat(seats, len(one.ledger))
 
     def elect(self) -> None:
         candidate = self.deputies[self.random.choice(NODES)]
@@ -264,11 +270,11 @@ class World:
         ballot = candidate.ballot(trial=False)
         if not self.wins(candidate, ballot):
             return
-        assert ledger[: len(self.relied_on)] == self.relied_on, "the new one lacks what was relied on"
+        assert ledger[: len(self.committed)] == self.committed, "the new controller lacks committed entries"
         self.elections += 1
         candidate.give_up_seat()
-        council = Council(seat=candidate.name, term=ballot.term, seats=seats)
-        self.controllers.append(Controller(council, ledger, since=len(ledger)))
+        quorum = Council(seat=candidate.name, term=ballot.term, seats=seats)
+        self.controllers.append(Controller(quorum, ledger, since=len(ledger)))
 
     def wins(self, candidate: Deputy, ballot: RequestVote) -> bool:
         others = [self.deputies[seat] for seat in candidate.promise.seats if seat in self.deputies]
@@ -280,20 +286,22 @@ class World:
         return votes >= majority(candidate.promise.seats)
 
     def restart(self) -> None:
-        """An agent: what it has promised is on its disk. Or a controller, which has its ledger, and nobody's word."""
-        deputy = self.deputies[name := self.random.choice(NODES)]
-        self.deputies[name] = Deputy(name, deputy.promise, deputy.hashes)
+        """Restart a follower, which keeps its persistent state, and a controller, which keeps only its
+        ledger.
+        """
+        follower = self.deputies[name := self.random.choice(NODES)]
+        self.deputies[name] = Deputy(name, follower.promise, follower.hashes)
         one = self.random.choice(self.controllers)
-        one.alive = not one.council.superseded
-        one.council.held.clear()
+        one.alive = not one.quorum.superseded
+        one.quorum.held.clear()
 
     def kill(self) -> None:
         if self.random.random() < 0.2 and (one := self.one()) is not None:
             one.alive = False
 
 
-def test_no_two_controllers_ever_rely_on_different_entries() -> None:
-    elections = relied_on = 0
+def test_no_two_controllers_ever_commit_different_entries() -> None:
+    elections = committed = 0
     for seed in range(400):
         world = World(seed)
         try:
@@ -302,5 +310,5 @@ def test_no_two_controllers_ever_rely_on_different_entries() -> None:
         except AssertionError as error:
             pytest.fail(f"seed {seed}: {error}")
         elections += world.elections
-        relied_on += len(world.relied_on)
-    assert elections > 100 and relied_on > 4000, "they had nothing to quarrel about"
+        committed += len(world.committed)
+    assert elections > 100 and committed > 4000, "too few elections or commits to be meaningful"

@@ -1,0 +1,148 @@
+"""A job that pauses at the step in a permit file, so that tests can migrate or kill ranks at chosen steps."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from keepstep.client.job import NoAnswer, request, status_of
+from keepstep.errors import UsageError
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.tools.local_job import workers_of
+from tests.integration.jobs import (
+    STEP_S,
+    Job,
+    command,
+    environment,
+    keepstep,
+    run_cli_while_training,
+)
+
+HELD, UNLIMITED = 8, 1_000_000
+WAIT_S = 90.0
+
+
+class PausedJob:
+    """A running job that pauses before step 8 until `resume` is called."""
+
+    def __init__(
+        self,
+        folder: Path,
+        arguments: tuple[str, ...],
+        ranks: int,
+        spares: int,
+        faults: tuple[str, ...],
+        options: tuple[str, ...],
+        environ: dict[str, str],
+    ) -> None:
+        self.permit = folder / "permit"
+        self.permit.write_text(str(HELD))
+        self.run_dir = folder / "run"
+        self.output = folder / "out"
+        line = command(
+            self.run_dir,
+            (*arguments, "--permit", str(self.permit)),
+            ranks=ranks,
+            spares=spares,
+            options=options,
+        )
+        with self.output.open("w") as file:
+            self.process = subprocess.Popen(
+                line,
+                env=environment(KEEPSTEP_FAULTS=json.dumps(faults), **environ),
+                stdout=file,
+                stderr=subprocess.STDOUT,
+            )
+
+    def status(self) -> dict[str, Any]:
+        return status_of(RunDirectory(self.run_dir))
+
+    def wait_for(self, condition: Callable[[dict[str, Any]], object], what: str) -> None:
+        deadline_s = time.monotonic() + WAIT_S
+        while True:
+            try:
+                if condition(self.status()):
+                    return
+            except (OSError, NoAnswer, UsageError, KeyError, TypeError, ValueError):
+                pass  # the job is still starting
+            assert self.process.poll() is None, f"{what}: the job has ended\n{self.output.read_text()}"
+            assert time.monotonic() < deadline_s, (
+                f"{what}: timed out after {WAIT_S} s\n{self.output.read_text()}"
+            )
+            time.sleep(0.05)
+
+    def ready(self, kind: str, count: int = 1, held: int = HELD) -> None:
+        """Wait for `count` spares of readiness `kind` (empty: none) and for the ranks to reach `held`."""
+        self.wait_for(
+            lambda s: (not kind or s["spares"][kind] >= count) and s["step"] >= held, f"{count} {kind} spares"
+        )
+
+    def resume(self) -> None:
+        self.permit.write_text(str(UNLIMITED))
+
+    def migrate(self, rank: int, pause_until: str = "") -> tuple[int, str]:
+        """Run `keepstep migrate` as from another machine and return its exit code and output.
+
+        Training continues once the command has printed `pause_until`.
+        """
+        command = ("migrate", "--rank", str(rank))
+        result = run_cli_while_training(
+            self.run_dir, self.permit, HELD, *command, remote=True, pause_until=pause_until
+        )
+        self.resume()
+        return result
+
+    def step_until_switching(self, step: int, rank: int, earlier: int | None = None) -> tuple[int, int]:
+        """Permit single steps until the planned generation is announced, but no step that could enter it.
+
+        Return the last permitted step and the target worker, which must differ from `earlier`.
+        """
+        deadline_s = time.monotonic() + WAIT_S
+        while time.monotonic() < deadline_s:
+            for move in self.status()["moves"]:
+                if (move["rank"], move["stage"]) == (rank, "switching") and move["target"] != earlier:
+                    return step, move["target"]
+            step += 1
+            self.permit.write_text(str(step))
+            time.sleep(STEP_S)  # only paces the steps; correctness does not depend on it
+        raise AssertionError(f"no switch in {WAIT_S} s\n{self.output.read_text()}")
+
+    def cli(self, *words: str, code: int = 0) -> str:
+        """Run a `keepstep` command on this job and return its output."""
+        return keepstep(*words, "--run", str(self.run_dir), code=code)
+
+    def ask(self, what: str, **body: Any) -> None:
+        request(RunDirectory(self.run_dir), f"/api/{what}", body)
+
+    def worker(self, number: int) -> int:
+        """Return the pid of a worker."""
+        return workers_of(self.run_dir)[number].pid
+
+    def finish(self) -> Job:
+        return Job(self.process.wait(100), self.output.read_text(), self.run_dir)
+
+
+@contextmanager
+def paused_job(
+    folder: Path,
+    arguments: tuple[str, ...],
+    *,
+    ranks: int,
+    spares: int = 1,
+    faults: tuple[str, ...] = (),
+    options: tuple[str, ...] = (),
+    **environ: str,
+) -> Iterator[PausedJob]:
+    job = PausedJob(folder, arguments, ranks, spares, faults, options, environ)
+    try:
+        yield job
+    finally:
+        if job.process.poll() is None:
+            job.process.send_signal(signal.SIGTERM)
+            job.process.wait(30)
