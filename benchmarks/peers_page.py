@@ -7,9 +7,18 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from budgets import FASTER, FINISH_RATIO
-from peers_figures import WHOLE, Result, best, data_share, figures, identical, percentile, to_plain
-from peers_runs import RANKS, TIMEOUT_S
+from benchmarks.budgets import FASTER, FINISH_RATIO
+from benchmarks.comparison.figures import (
+    WHOLE,
+    Result,
+    best,
+    data_share,
+    figures,
+    identical,
+    percentile,
+    to_plain,
+)
+from benchmarks.comparison.runs import RANKS, TIMEOUT_S
 
 DOCS = Path(__file__).resolve().parent.parent / "docs" / "benchmarks"
 PAGE, CHART = DOCS / "comparison.md", DOCS / "comparison.png"
@@ -41,7 +50,7 @@ COLUMNS = """\
 | step | Median step time before the first fault |
 | identical | Whether every logged loss on every rank equals the baseline's, bit for bit. A killed rank may not log its last one. |
 | memory | Peak of all processes together, with shared pages counted once |
-| lines | Lines added or changed, compared with `benchmarks/peers_plain.py` |
+| lines | Lines added or changed, compared with `benchmarks/comparison/train_plain.py` |
 | others | CPU share used by unrelated programs. Above a few percent, the row's times are inflated. |
 """
 

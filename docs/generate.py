@@ -8,10 +8,11 @@ code is 1 if a page is out of date.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import inspect
 import re
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +24,7 @@ from keepstep.agent.metrics import NodeMetrics
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.cli.main import COMMAND_GROUPS, command_of
 from keepstep.config.settings import ALL_COMMANDS, Flag, Group, Setting
-from keepstep.controller.metrics import JobMetrics, Meter
+from keepstep.controller.metrics import EventCounters, JobMetrics
 from keepstep.core.events import AgentJoined, Ticked
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
@@ -37,7 +38,7 @@ def escape(text: str) -> str:
     """Convert help text to one line of Markdown, with flags in code spans."""
     parts = " ".join(text.split()).split("`")
     for index in range(0, len(parts), 2):  # the text outside code spans
-        plain = parts[index].replace("<", "&lt;").replace("*", r"\*")
+        plain = parts[index].replace("<", "&lt;").replace("*", r"\*").replace("] [", "; ")
         parts[index] = re.sub(r"(?<![\w-])--[a-z][\w-]*", r"`\g<0>`", plain)
     return "`".join(parts)
 
@@ -95,22 +96,22 @@ def setting_row(flag: Flag) -> tuple[str, str, str]:
     return names, description, escape(flag.default_help)
 
 
-def controller_metrics(world_size: int = 2) -> list[Metric]:
-    """Return the metric families of a job that is starting."""
+@contextlib.contextmanager
+def controller_exporter(world_size: int = 2) -> Iterator[JobMetrics]:
+    """Yield the exporter of a job that is starting."""
     machine = JobMachine(JobConfig(world_size=world_size, spares=1, job="j"))
     machine.step(AgentJoined(node="here", slots=world_size + 1), 0.0)
     machine.step(Ticked(), 0.1)
     with tempfile.TemporaryDirectory() as folder, Ledger(Path(folder) / "ledger.sqlite") as ledger:
-        exporter = JobMetrics(
+        yield JobMetrics(
             job="j",
             mode="run",
-            meter=Meter(),
+            counters=EventCounters(),
             ledger=ledger,
-            picture=machine.snapshot,
+            snapshot=machine.snapshot,
             incidents=list,
             agents=lambda: (1, 0),
         )
-        return list(exporter.families())
 
 
 def agent_metrics() -> list[Metric]:
@@ -120,8 +121,10 @@ def agent_metrics() -> list[Metric]:
 
 
 def metrics() -> str:
+    with controller_exporter() as controller:
+        controller_metrics = list(controller.families())
     rows = []
-    for exporter, families in (("controller", controller_metrics()), ("agent", agent_metrics())):
+    for exporter, families in (("controller", controller_metrics), ("agent", agent_metrics())):
         for family in families:
             name = family.name + ("_total" if family.type == "counter" else "")
             labels = ", ".join(code(label) for label in getattr(family, "_labelnames", ()) if label != "le")

@@ -36,7 +36,7 @@ tests:
 
   - interval: 1m
     input_series:
-      # c:1 falls silent in training, c:2 while it recovers; c:3 is back after a moment; c:4 was seen to finish.
+      # c:1 stops responding in training, c:2 while it recovers; c:3 is back after a moment; c:4 was seen to finish.
       - series: 'keepstep_job_state{state="running", instance="c:1", job="keepstep"}'
         values: "1x5 stale"
       - series: 'keepstep_job_state{state="finished", instance="c:1", job="keepstep"}'

@@ -1,14 +1,11 @@
 """The comparison page reports every result, including missed targets and where other systems are better."""
 
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
-
-import peers_page
-from peers_figures import Result, percentile
+from benchmarks import peers_page
+from benchmarks.comparison.figures import Result, percentile
 
 STEPS = 100
 PLAN = {

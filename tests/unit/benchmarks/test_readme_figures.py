@@ -2,12 +2,8 @@
 
 import collections
 import string
-import sys
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
-
-import fill_readme
+from benchmarks import fill_readme
 
 README = fill_readme.README.read_text(encoding="utf-8")
 RESULTS = fill_readme.RESULTS.read_text(encoding="utf-8")

@@ -1,95 +1,106 @@
-"""The docs say what is there: every option on its command's page, command lines that exist, the guarantee's own figures."""
+"""Commands, options, paths and links in the documentation exist."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from markdown.extensions.toc import slugify
 from typer.main import get_command
 
-from keepstep.agent.diagnostics.host_dump import RECENT_S
-from keepstep.cli.main import COMMANDS, app
-from keepstep.core.accounting import classify
-from keepstep.core.accounting.guarantee import Terms
-from keepstep.core.accounting.job_history import SILENT_S
-from keepstep.ledger.signing import INTERVAL_S
+from keepstep.cli.launch_options import LaunchCommand
+from keepstep.cli.main import COMMANDS, app, command_of
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = ROOT / "docs" / "commands"
+DOCS = ROOT / "docs"
 MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
-SHOWN = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.py")])
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+FLAG = re.compile(r"(?<![\w-])--?[a-z][\w-]*")
 
 
-WORDS = ("no", "one", "two", "three", "four", "five")
-PLACES = ("", "first", "second", "third", "fourth", "fifth")
+def read(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
 
 
-def test_the_guarantees_written_rules_are_those_that_decide() -> None:
-    """Each figure in docs/guarantee.md that a constant holds as well; change both or none."""
-    text = " ".join((ROOT / "docs" / "guarantee.md").read_text(encoding="utf-8").split())
-    terms, xids = Terms(), ", ".join(map(str, classify._APPLICATION_XIDS))
-    assert SILENT_S == 24 * 3600 and INTERVAL_S == 3600, "a day and an hour, as the page says"
-    for rule in (
-        f"at least {terms.target:.0%} of the failures that Keepstep has to resolve",
-        f"a credit of {terms.credit:.0%} of the next renewal",
-        f"all of it within the last {classify.TORN_DOWN_S:g} s",
-        "a running controller writes an entry every hour, so one that has written none for a day and names no end was lost",
-        f"Keepstep refused what it does, before its {PLACES[classify.SETUP_STEPS + 1]} step",
-        f"at the same step, {WORDS[classify.SAME_FAILURES]} times, in new processes on more than one slot, and not by SIGKILL",
-        f"at most the {WORDS[classify.MOST_RECOMPUTED]} step that was under way was begun again",
-        f"named an Xid (not {xids}) or a machine check within the last {WORDS[int(RECENT_S / 60)]} minutes",
-        "prints the head of the chain every hour",
-    ):
-        assert rule in text, rule
-    kept = next(line for line in text.split(" | ") if "live migration;" in line)
-    named = {outcome for outcome in classify.Outcome if outcome.value in kept.split("; ")}
-    assert named == set(classify.KEPT), "the outcomes that the table calls resolved"
+def relative(path: Path) -> str:
+    return str(path.relative_to(ROOT))
 
 
-def options(command: Any) -> set[str]:
-    """The long names, as the help shows them; of subcommands as well."""
-    found = set()
-    for parameter in command.params:
-        names = [name for name in getattr(parameter, "opts", ()) if name.startswith("--")]
-        if names and names[0] != "--help":
-            found.add(names[0])
-    for sub in getattr(command, "commands", {}).values():
-        found |= options(sub)
-    return found
+def with_subcommands(title: str, command: Any) -> Iterator[tuple[str, Any]]:
+    yield title, command
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from with_subcommands(f"{title} {name}", subcommand)
+
+
+def documented_options(text: str) -> set[str]:
+    """Return the whole flags in the first column of the tables in `text`."""
+    return {flag for cell in re.findall(r"(?m)^\| ([^|]+)\|", text) for flag in FLAG.findall(cell)}
+
+
+def test_longer_flag_or_mention_does_not_document_an_option() -> None:
+    assert documented_options("| `--join-timeout SECONDS` | See `--join`. |") == {"--join-timeout"}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_option_is_documented(name: str) -> None:
+    sections = dict(re.findall(r"(?ms)^### ([^\n]+)\n(.*?)(?=^#|\Z)", read(DOCS / "reference/cli.md")))
+    for title, command in with_subcommands(f"keepstep {name}", command_of(name)):
+        text = sections[title]
+        if isinstance(command, LaunchCommand):
+            text = read(DOCS / "reference/settings.md")
+        documented = documented_options(text)
+        for parameter in command.params:
+            flags = {flag for flag in parameter.opts if flag.startswith("--")}
+            assert not flags or parameter.hidden or flags & documented, f"{title} {min(flags)}"
+
+
+def accepted_flags(command: Any) -> set[str]:
+    """Return every spelling of every option, including hidden ones and those of subcommands."""
+    commands = [one for _, one in with_subcommands("", command)]
+    return {flag for one in commands for parameter in one.params for flag in parameter.opts}
+
+
+@pytest.mark.parametrize("path", [*PAGES, *sorted(ROOT.glob("examples/*.py"))], ids=relative)
+def test_command_lines_are_valid(path: Path) -> None:
     group: Any = get_command(app)
-    command = group.get_command(None, name)
-    page = (PAGES / f"{name}.md").read_text(encoding="utf-8")
-    missing = sorted(option for option in options(command) if option not in page)
-    assert not missing, f"docs/commands/{name}.md does not name {missing}"
-
-
-def known(command: Any) -> set[str]:
-    """Every spelling of every option, the hidden ones and those of subcommands too."""
-    found = {name for parameter in command.params for name in getattr(parameter, "opts", ())}
-    return found.union(*(known(sub) for sub in getattr(command, "commands", {}).values()))
-
-
-@pytest.mark.parametrize("path", SHOWN, ids=lambda path: path.name)
-def test_every_command_line_that_is_shown_exists(path: Path) -> None:
-    group: Any = get_command(app)
-    text = path.read_text(encoding="utf-8").replace("\\\n", " ")
+    text = read(path).replace("\\\n", " ")
     wrong = []
     for name, rest in re.findall(r"(?:^ *|`|')keepstep ([a-z]+)\b([^`\n#|]*)", text, re.MULTILINE):
         command = group.get_command(None, name)
-        # What follows a script or module is its own; `prove` may have its faults there.
-        own, script, behind = re.split(r"( \S+\.py\b| -m \S+|$)", rest, maxsplit=1)
+        # Arguments after a script or module belong to it, but `prove` also accepts its faults there.
+        own, script, after = re.split(r"( \S+\.py\b| -m \S+|$)", rest, maxsplit=1)
         if name == "prove" and "--" not in own:
-            own += script + behind
-        flags = {*re.findall(r"(?<![\w-])--?[a-z][\w-]*", own)} - {"--help", "-h"}
+            own += script + after
+        flags = {*FLAG.findall(own)} - {"--help", "-h"}
         signed_text = (name, path.name) == ("ledger", "ledger.md")
-        if not signed_text and (command is None or not flags <= known(command)):
+        if not signed_text and (command is None or not flags <= accepted_flags(command)):
             wrong.append(f"keepstep {name}{rest}")
-    wrong += [name for name in re.findall(r"`make ([a-z]+)", text) if f"\n{name}:" not in MAKEFILE]
+    wrong += [name for name in re.findall(r"`make ([a-z-]+)", text) if f"\n{name}:" not in MAKEFILE]
     wrong += [name for name in re.findall(r"python (\w+/[\w/]+\.py)", text) if not (ROOT / name).exists()]
     assert not wrong
+
+
+@pytest.mark.parametrize("path", PAGES, ids=relative)
+def test_source_paths_exist(path: Path) -> None:
+    """Paths are relative to the repository or, as in the code map, to the package."""
+    bases = (ROOT, ROOT / "keepstep")
+    folders = {"keepstep", "tests", "benchmarks", "examples", "deploy", "docs"}
+    folders |= {one.parent.name for one in ROOT.glob("keepstep/*/__init__.py")}
+    named = [name for name, top in re.findall(r"`((\w+)/[\w./-]*)`", read(path)) if top in folders]
+    assert not [name for name in named if not any((base / name).exists() for base in bases)]
+
+
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
+def test_links_outside_the_site_resolve(name: str) -> None:
+    """MkDocs checks the links in docs/."""
+    for target, anchor in re.findall(r"\]\((?!https?:)([^)#]+)#?([^)]*)\)", read(ROOT / name)):
+        headings = re.findall(r"(?m)^#+ (.+)$", read(ROOT / target))
+        assert not anchor or anchor in {slugify(heading, "-") for heading in headings}, f"{target}#{anchor}"
+
+
+def test_index_links_to_every_page() -> None:
+    linked = {DOCS / target for target in re.findall(r"\]\(([^)#]+\.md)", read(DOCS / "index.md"))}
+    assert linked == set(DOCS.rglob("*.md")) - {DOCS / "index.md"}

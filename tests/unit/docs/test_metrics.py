@@ -1,4 +1,4 @@
-"""Metrics, their page, the alerts and the dashboard say the same: every name that one uses, the others know."""
+"""The exported metrics, their reference page, the alerts and the dashboard are consistent."""
 
 from __future__ import annotations
 
@@ -7,28 +7,25 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from prometheus_client.core import Metric
 
+from docs import generate
 from keepstep.agent.metrics import NodeMetrics
-from keepstep.controller.metrics import JobMetrics, Meter
+from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Announce
-from keepstep.core.events import AgentJoined, NodeProgressed, Ticked
-from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.core.events import NodeProgressed, Ticked
 from keepstep.core.types import Generation
-from keepstep.ledger.store import Ledger
 from keepstep.wire.shared_memory import _WORD_PHASE, Page
 from tests.support.needs import needs
 
 ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "deploy" / "prometheus" / "keepstep.rules.yml"
 DASHBOARD = ROOT / "deploy" / "grafana" / "keepstep.json"
-MOST_SERIES = 250
+MAX_SERIES = 250
 SUFFIXES = {
     "counter": ["_total"],
     "gauge": [""],
@@ -38,93 +35,60 @@ SUFFIXES = {
 NAME = re.compile(r"\bkeepstep_[a-z_]+")
 
 
-def job_families(tmp_path: Path, world_size: int = 2) -> list[Metric]:
-    """Of a job whose workers have just been ordered."""
-    machine = JobMachine(JobConfig(world_size=world_size, spares=1, job="j"))
-    machine.step(AgentJoined(node="here", slots=world_size + 1), 0.0)
-    machine.step(Ticked(), 0.1)
-    with Ledger(tmp_path / "ledger.sqlite") as ledger:
-        metrics = JobMetrics(
-            job="j",
-            mode="run",
-            meter=Meter(),
-            ledger=ledger,
-            picture=machine.snapshot,
-            incidents=list,
-            agents=lambda: (1, 0),
-        )
-        assert metrics.text().startswith(b"# HELP keepstep_")
-        return list(metrics.families())
-
-
-def node_families() -> list[Metric]:
-    workers = SimpleNamespace(living=list)
-    metrics = NodeMetrics("n", 2, workers, SimpleNamespace(), SimpleNamespace(lost_since_s=None))  # type: ignore[arg-type]
-    return list(metrics.families())
-
-
-def test_a_page_with_an_unknown_phase_does_not_end_the_metrics(tmp_path: Path) -> None:
+def test_unknown_worker_phase_is_exported_as_unknown(tmp_path: Path) -> None:
     with Page.create(str(tmp_path / "page"), 7) as page:
         page._words[_WORD_PHASE] = 99
-        workers = SimpleNamespace(living=lambda: [SimpleNamespace(number=7, page=page, pid=os.getpid())])
+        workers = SimpleNamespace(living=lambda: [SimpleNamespace(number=7, segment=page, pid=os.getpid())])
         ranks, controller = SimpleNamespace(rank_of=lambda worker: 0), SimpleNamespace(lost_since_s=None)
         text = NodeMetrics("n", 2, workers, ranks, controller).text()  # type: ignore[arg-type]
         assert b'phase="unknown"' in text
 
 
-def rows(families: Iterable[Metric], place: str) -> Iterator[tuple[str, str, str, str, str]]:
-    for family in families:
-        labels = ", ".join(f"`{name}`" for name in getattr(family, "_labelnames", ()) if name != "le")
-        name = family.name + ("_total" if family.type == "counter" else "")
-        yield f"`{name}`", family.type, labels, place, family.documentation
-
-
 def documented() -> dict[str, str]:
-    """Metric -> type, from the table of docs/metrics.md."""
-    text = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    """Return the type of each metric in the reference."""
+    text = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     return dict(re.findall(r"^\| `(keepstep_\w+)` \| (\w+) \|", text, re.M))
 
 
 def series_names() -> set[str]:
-    """What a query may name."""
+    """Return the series names that a query may use."""
     found = set()
     for name, kind in documented().items():
         found |= {name.removesuffix("_total") + suffix for suffix in SUFFIXES[kind]}
     return found
 
 
-def test_the_page_has_exactly_the_metrics_that_the_code_exports(tmp_path: Path) -> None:
-    text = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
-    exported = [*rows(job_families(tmp_path), "controller"), *rows(node_families(), "agent")]
-    missing = [line for row in exported if (line := f"| {' | '.join(row)} |") not in text]
-    assert not missing, "docs/metrics.md lacks:\n" + "\n".join(missing)
-    assert set(documented()) == {row[0].strip("`") for row in exported}, "and it names nothing else"
+def test_reference_lists_exactly_the_exported_metrics() -> None:
+    with generate.controller_exporter() as exporter:
+        assert exporter.text().startswith(b"# HELP keepstep_")
+        families = [*exporter.families(), *generate.agent_metrics()]
+    exported = {one.name + ("_total" if one.type == "counter" else ""): one.type for one in families}
+    assert documented() == exported
 
 
-def test_a_job_of_2000_ranks_has_as_many_series_as_a_small_one(tmp_path: Path) -> None:
+def test_series_count_is_independent_of_world_size() -> None:
     counts = []
     for size in (2, 2000):
-        folder = tmp_path / str(size)
-        folder.mkdir()
-        counts.append(sum(len(family.samples) for family in job_families(folder, size)))
-    assert counts[0] == counts[1] < MOST_SERIES
+        with generate.controller_exporter(size) as exporter:
+            counts.append(sum(len(family.samples) for family in exporter.families()))
+    assert counts[0] == counts[1] < MAX_SERIES
 
 
-def test_steps_are_counted_once_whoever_tells_of_them_and_across_a_new_world() -> None:
-    meter = Meter()
+def test_steps_are_counted_once_across_reports_and_restarts() -> None:
+    counters = EventCounters()
 
     def progress(published: int, now_s: float) -> None:
         event = NodeProgressed(node="n", generation=0, published=published, steps={})
-        meter.saw(event, [], now_s)
+        counters.on_event(event, [], now_s)
 
     for published, now_s in ((0, 0.0), (10, 1.0), (10, 1.1), (8, 1.2), (30, 3.0)):
         progress(published, now_s)
-    assert meter.steps_committed == 30 and meter.step_seconds == pytest.approx(2.0)
-    assert sum(meter.step_counts) == 20, "a span whose start was not seen has no step time"
+    assert counters.steps_committed == 30 and counters.step_seconds == pytest.approx(2.0)
+    assert sum(counters.step_counts) == 20, "a span whose start was not seen has no step time"
     fresh = Generation(number=1, ranks=(4, 5), fresh=True, store="n")
-    meter.saw(Ticked(), [Announce(generation=fresh, reason="again")], 4.0)
+    counters.on_event(Ticked(), [Announce(generation=fresh, reason="again")], 4.0)
     progress(5, 60.0)
-    assert meter.steps_committed == 35 and sum(meter.step_counts) == 20
+    assert counters.steps_committed == 35 and sum(counters.step_counts) == 20
 
 
 # ---- alerts -------------------------------------------------------------------------------------
@@ -134,7 +98,7 @@ def rule_blocks() -> list[str]:
     return RULES.read_text(encoding="utf-8").split("- alert: ")[1:]
 
 
-def test_each_alert_has_all_that_a_pager_shows_and_a_place_in_the_runbook() -> None:
+def test_each_alert_has_annotations_and_a_runbook_section() -> None:
     runbook = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
     anchors = {
         re.sub(r"[^a-z0-9 -]", "", title.lower()).replace(" ", "-")
@@ -147,8 +111,8 @@ def test_each_alert_has_all_that_a_pager_shows_and_a_place_in_the_runbook() -> N
         assert "summary: " in block and "description: " in block, name
         [anchor] = re.findall(r"runbook_url: docs/operations\.md#([a-z-]+)", block)
         assert anchor in anchors, f"{name}: docs/operations.md has no section {anchor}"
-        told = sections[anchor.removeprefix("alert-").replace("-", " ")]
-        assert told.strip(), f"{name}: its section says nothing"
+        section = sections[anchor.removeprefix("alert-").replace("-", " ")]
+        assert section.strip(), f"{name}: its section is empty"
         expression = re.search(r"expr: (.+)", block)
         assert expression is not None
         assert set(NAME.findall(expression.group(1))) <= series_names(), name
@@ -157,11 +121,11 @@ def test_each_alert_has_all_that_a_pager_shows_and_a_place_in_the_runbook() -> N
 
 @needs("prometheus", shutil.which("promtool"), "needs Prometheus (as root: apt-get install prometheus)")
 def test_promtool_accepts_the_rules_and_their_own_tests() -> None:
-    for what in (
+    for arguments in (
         ["check", "rules", str(RULES)],
         ["test", "rules", str(RULES.with_name("keepstep.rules.test.yml"))],
     ):
-        done = subprocess.run(["promtool", *what], capture_output=True, text=True, check=False)
+        done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
     tested = RULES.with_name("keepstep.rules.test.yml").read_text(encoding="utf-8")
     untested = [name for block in rule_blocks() if (name := block.split("\n", 1)[0]) not in tested]
@@ -171,7 +135,7 @@ def test_promtool_accepts_the_rules_and_their_own_tests() -> None:
 # ---- the dashboard ------------------------------------------------------------------------------
 
 
-def test_the_dashboard_asks_for_metrics_that_exist_and_each_panel_says_what_it_shows() -> None:
+def test_dashboard_panels_are_described_and_query_existing_metrics() -> None:
     board: dict[str, Any] = json.loads(DASHBOARD.read_text(encoding="utf-8"))
     variables = {one["name"]: one for one in board["templating"]["list"]}
     assert (
@@ -207,7 +171,7 @@ def test_the_dashboard_asks_for_metrics_that_exist_and_each_panel_says_what_it_s
 
 @needs("prometheus", shutil.which("promtool"), "needs Prometheus (as root: apt-get install prometheus)")
 def test_promtool_can_read_every_query_of_the_dashboard(tmp_path: Path) -> None:
-    """As recording rules, with what Grafana puts in place of its variables."""
+    """Check the queries as recording rules, with Grafana's variables substituted."""
     board: dict[str, Any] = json.loads(DASHBOARD.read_text(encoding="utf-8"))
     queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
     values = {"$__rate_interval": "1m", "$controller": "a:1|b:1", "$agent": ".*"}

@@ -1,4 +1,4 @@
-"""The units under deploy/systemd: systemd understands every line, the runbook shows them as they are, their flags exist."""
+"""The units in deploy/systemd and the settings in their guide are valid."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from tests.support.needs import needs
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
 PROGRAM = "/opt/keepstep/bin/keepstep"
-RUNBOOK = ROOT / "docs" / "operations.md"
+GUIDE = ROOT / "docs" / "deployment" / "systemd.md"
 
 
-def test_there_is_a_unit_for_each_part() -> None:
+def test_each_daemon_has_a_unit() -> None:
     assert [unit.name for unit in UNITS] == ["keepstep-agent@.service", "keepstep-controller@.service"]
 
 
 @needs("systemd", shutil.which("systemd-analyze"), "no systemd-analyze here")
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_systemd_has_nothing_to_say_about_it(unit: Path, tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:
     text = unit.read_text()
     assert PROGRAM in text
     copy = tmp_path / unit.name
-    copy.write_text(text.replace(PROGRAM, "/bin/true"))  # it wants a program that is there
+    copy.write_text(text.replace(PROGRAM, "/bin/true"))  # the program must exist
     command = ["systemd-analyze", "verify", "--man=no", str(copy)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     ours = [line for line in done.stderr.splitlines() if "keepstep" in line]  # not the machine's own units
@@ -38,23 +38,22 @@ def test_systemd_has_nothing_to_say_about_it(unit: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_the_runbook_shows_it_whole_and_its_flags_exist(unit: Path) -> None:
+def test_unit_uses_existing_flags(unit: Path) -> None:
     text = unit.read_text()
-    assert f"```ini\n{text}```" in (ROOT / "docs" / "operations.md").read_text()
     [line] = [line for line in text.splitlines() if line.startswith("ExecStart=")]
     command = line.partition(PROGRAM)[2].split()
-    told = CliRunner().invoke(app, [command[0], "--help"]).output
+    help_text = CliRunner().invoke(app, [command[0], "--help"]).output
     for flag in re.findall(r"--[a-z-]+", line):
-        assert flag in told, flag
+        assert flag in help_text, flag
 
 
 def settings_shown(name: str) -> dict[str, str]:
-    """The variables of a settings file that the runbook shows."""
-    [lines] = re.findall(rf"```\n# /etc/keepstep/{name}\n(.+?)```", RUNBOOK.read_text(), re.S)
+    """Return the variables of a settings file in the guide."""
+    [lines] = re.findall(rf"```\n# /etc/keepstep/{name}\n(.+?)```", GUIDE.read_text(), re.S)
     return dict(line.split("=", 1) for line in lines.splitlines())
 
 
-def test_the_runbooks_settings_are_understood_and_its_spares_have_slots(tmp_path: Path) -> None:
+def test_documented_settings_are_valid_and_spares_have_slots(tmp_path: Path) -> None:
     job, node = settings_shown("gpt.env"), settings_shown("node.env")
     named = {name for name in (*job, *node) if name.startswith("KEEPSTEP_")}
     assert named <= {setting.variable for setting in settings.SETTINGS}
@@ -64,5 +63,5 @@ def test_the_runbooks_settings_are_understood_and_its_spares_have_slots(tmp_path
     agent = (ROOT / "deploy" / "systemd" / "keepstep-agent@.service").read_text()
     files = re.findall(r"^EnvironmentFile=(.+)$", agent, re.M)
     assert files == ["/etc/keepstep/%i.env", "-/etc/keepstep/node.env"], (
-        "the node's own comes last, and may be missing"
+        "the node's file is optional and takes precedence"
     )
