@@ -1,1 +1,1 @@
-"""Inside the training process: session, elastic groups, gate, state. Needs only torch and the standard library."""
+"""Code that runs in the training process. It depends only on torch and the standard library."""

@@ -1,4 +1,4 @@
-"""What a training script sees: `keepstep.init()` and the `Run` that it returns."""
+"""The training script's API: `keepstep.init()` and the `Run` that it returns."""
 
 from __future__ import annotations
 
@@ -56,16 +56,18 @@ from keepstep.wire.messages import DumpStacks
 from keepstep.wire.shared_memory import Phase
 
 SPAWNED = (
-    "keepstep.init() in a process that multiprocessing has started (a DataLoader's worker, by `spawn`), which goes through the "
-    "script once more: put what trains under `if __name__ == '__main__':`."
+    "keepstep.init() was called in a process spawned by multiprocessing (such as a DataLoader "
+    "worker), which imports the script again. Put the training code under `if __name__ == "
+    "'__main__':`."
 )
 ALREADY_INITIALIZED = (
     "torch.distributed is already initialized: call keepstep.init() instead of dist.init_process_group(), "
     "and before any library that makes that call, such as Accelerate."
 )
-GPUS_UNUSED = 'this machine has GPUs, and run.device is the CPU: for GPUs say keepstep.init(backend="auto") or backend="cpu:gloo,cuda:nccl"'
+GPUS_UNUSED = 'this machine has GPUs, but run.device is the CPU. To use them, call keepstep.init(backend="auto") or pass backend="cpu:gloo,cuda:nccl"'
 LATE_REPORT = (
-    "run.report() after optimizer.step(): a rank that died in between would leave no line. Report before it."
+    "run.report() after optimizer.step(): the values would be lost if the rank failed in between. "
+    "Call it before optimizer.step()."
 )
 COLLECTIVE_BEFORE_FINISH = (
     "the script communicates between its loop and run.finish(), which a replacement could not repeat. "
@@ -94,19 +96,42 @@ def init(
     symmetric: bool = False,
     on_rank_change: Callable[[int, int], None] | None = None,
 ) -> Run:
-    """Take the place of `dist.init_process_group`; a spare parks in here until it is needed.
+    """Join the job. Call this once, instead of `torch.distributed.init_process_group`.
 
-    `backend`: as in torch.distributed, or "auto" for NCCL where CUDA is available and gloo elsewhere.
-    `symmetric`: every rank builds the same shapes, so a spare may build the model beforehand (hot)
-    and be turned into any rank; `on_rank_change(old, new)` then mends what the script derived from
-    its rank. Raises UsageError for a second call, ProtectionError when the agent is out of reach.
+    The script is protected when it is started by `keepstep run`. It runs unprotected, with a notice, under
+    `torchrun` or `python`, with `KEEPSTEP_DISABLE=1`, or if PyTorch lacks a required feature. On a spare,
+    this
+    call blocks until the spare is needed, unless `symmetric` is set.
+
+    Args:
+        backend: A `torch.distributed` backend string, or `"auto"` for NCCL where CUDA is available and gloo
+            elsewhere. With NCCL, the worker's GPU becomes the current device. By default, protected ranks
+            train on the CPU.
+        symmetric: Declare that every rank builds the same model and process groups. A spare can then build
+            the model and warm up in advance (a hot spare), and replace any rank.
+        on_rank_change: Called as `on_rank_change(old, new)` when a hot spare is assigned a rank other than
+            the one it was built as. Use it to update what the script derived from its rank.
+
+    Returns:
+        This process's `Run`.
+
+    Raises:
+        UsageError: If called twice, after `torch.distributed` was initialized, or while a process spawned by
+            `multiprocessing` imports the script.
+        ProtectionError: If the node's agent is unreachable or rejects this worker.
+
+    Example:
+        ```python
+        run = keepstep.init(backend="auto")
+        model = DistributedDataParallel(Net().to(run.device))
+        ```
     """
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
     launched = "KEEPSTEP_SOCKET" in os.environ
     if launched:
-        # As Python itself finds out that a new process is still reading the script.
+        # multiprocessing uses the same flag to detect that a new process is still importing the script.
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             raise UsageError(SPAWNED)
         output.outlive_full_disk()
@@ -144,7 +169,7 @@ def _init_protected(
     notice_schedulers()
     torch._dynamo.trace_rules.add(
         "keepstep"
-    )  # compiled code calls our groups and hooks, and would compile them
+    )  # compiled code calls Keepstep's groups and hooks, which Dynamo must not trace
     if dist.is_initialized():
         raise UsageError(ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
@@ -166,7 +191,7 @@ def _init_protected(
     groups.connect_new = functools.partial(_connect_new_group, session)
     if generation is not None and generation.fresh:
         rank = _rank_in(session, generation)
-        # If an incident led here, it is over at the first commit.
+        # If this generation follows an incident, the first commit closes it.
         progress.resumption_due = generation.number > 0
         _start_fresh(session, generation)
     else:
@@ -202,7 +227,7 @@ def _connect_new_group(session: Session, group: Any) -> None:
 def _rank_in(session: Session, generation: Generation) -> int:
     rank = generation.rank_of(session.worker)
     if rank is None:
-        raise ProtectionError(f"generation {generation.number} does not name worker {session.worker}")
+        raise ProtectionError(f"generation {generation.number} does not include worker {session.worker}")
     return rank
 
 
@@ -215,11 +240,14 @@ def _rehearsal_rank(session: Session) -> int:
 
 
 def _start_fresh(session: Session, generation: Generation) -> None:
-    """The world starts: groups connect as the script makes them, since building a model communicates."""
+    """Join a generation that starts from scratch.
+
+    Groups connect as the script creates them, because building a model runs collectives.
+    """
     session.join()
     action = session.next_action()
     if not isinstance(action, Connect):
-        raise ProtectionError(f"a fresh generation begins with Connect, not with {action}")
+        raise ProtectionError(f"expected Connect as the first action of a fresh generation, got {action}")
     try:
         open_fabric(session, generation)
         meet(session, generation)
@@ -234,7 +262,7 @@ def _start_fresh(session: Session, generation: Generation) -> None:
 
 
 def _end_setup(session: Session) -> None:
-    """The script has built everything: refuse stray collectives."""
+    """End the setup phase. From here on, collectives outside a step or an aside are rejected."""
     ddp.hand_over(with_built(session.protected.modules.values()))
     session.groups.settle(place=Place.OUTSIDE)
     protected = session.protected
@@ -244,7 +272,23 @@ def _end_setup(session: Session) -> None:
 
 
 class Run:
-    """One training run as its script sees it. Unprotected when started without `keepstep run`."""
+    """A training run in one worker process. Created by `keepstep.init()`.
+
+    Register state with `protect`, train in the loop of `steps`, then save the result with `finish`. Without
+    `keepstep run` the same script works, but failures are not recovered.
+
+    Example:
+        ```python
+        run = keepstep.init()
+        run.protect(model=model, optimizer=optimizer)
+        for step in run.steps(loader, epochs=3):
+            with step as batch:
+                model(batch).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        run.finish(lambda: torch.save(model.state_dict(), "final.pt"))
+        ```
+    """
 
     def __init__(self, worker: _Worker | None) -> None:
         self._worker = worker
@@ -261,14 +305,20 @@ class Run:
         self._warned_of_report = False
         self._collectives_at_end: int | None = None  # this rank's count when it left the loop
 
-    # ---- who am I -------------------------------------------------------------------------------
+    # ---- properties -----------------------------------------------------------------------------
 
     @property
     def is_protected(self) -> bool:
-        """Whether the failure of any one rank would be repaired, as far as this rank knows.
+        """Whether the job could recover from the failure of any one rank, as far as this rank knows.
 
-        It can change during training, and ranks learn of a change at slightly different times:
-        do not make a collective depend on it.
+        The value can change during training, and ranks see a change at slightly different times. Do not make
+        a collective depend on it.
+
+        Example:
+            ```python
+            if run.rank == 0 and not run.is_protected:
+                print("running without fault tolerance")
+            ```
         """
         session = self._session
         if session is None or session.groups.observing or session.checks.failing:
@@ -277,7 +327,17 @@ class Run:
 
     @property
     def live(self) -> bool:
-        """False while a spare rehearses: leave no trace then (files, experiment trackers)."""
+        """Whether this process runs a rank. False while a spare or a replacement warms up.
+
+        A warm-up runs the setup code and the first steps with untrained weights. Use this property to guard
+        side effects, such as writing files or logging to an experiment tracker.
+
+        Example:
+            ```python
+            if run.rank == 0 and run.live:
+                torch.save(model.state_dict(), "latest.pt")
+            ```
+        """
         if self._worker is None:
             return True
         self._worker.progress.script_reads_live = True
@@ -285,17 +345,39 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """The rank that this process plays (or rehearses)."""
+        """The global rank of this process.
+
+        On a hot spare the value is provisional, and may change when the spare is promoted.
+
+        Example:
+            ```python
+            sampler = DistributedSampler(dataset, run.world_size, run.rank)
+            ```
+        """
         return dist.get_rank() if dist.is_initialized() else self._rank
 
     @property
     def world_size(self) -> int:
-        """Number of ranks: fixed for the job's life."""
+        """The number of ranks, excluding spares. It never changes during a job.
+
+        Example:
+            ```python
+            global_batch_size = batch_size * run.world_size
+            ```
+        """
         return self._world_size
 
     @property
     def device(self) -> torch.device:
-        """The device of this worker's slot."""
+        """The device to train on: this worker's GPU, or the CPU.
+
+        It is the CPU if CUDA is unavailable, or if a protected run was initialized without NCCL.
+
+        Example:
+            ```python
+            model = Net().to(run.device)
+            ```
+        """
         if not torch.cuda.is_available():
             return torch.device("cpu")
         if self._session is None or self._session.device_type == "cuda":
@@ -305,19 +387,38 @@ class Run:
             self._session.say(GPUS_UNUSED)
         return torch.device("cpu")
 
-    # ---- what is kept alive ---------------------------------------------------------------------
+    # ---- state ----------------------------------------------------------------------------------
 
     def protect(self, *, per_rank: dict[str, Any] | None = None, **objects: Any) -> None:
-        """Name everything that must outlive this process: modules, optimizers, schedulers, a GradScaler,
-        anything with `state_dict`, dicts of counters. `per_rank`: what differs from rank to rank.
+        """Register state to restore on a replacement worker.
 
-        Raises UsageError, by name, for what cannot be kept.
+        Call this before `steps`, once or several times. State is restored into the registered objects
+        themselves. Unregistered variables keep the values that the script's setup code gave them. In an
+        unprotected run this method does nothing.
+
+        Args:
+            per_rank: State that differs between ranks, by name. It is saved at every step.
+            **objects: Replicated state, by name: modules, optimizers, schedulers, a `GradScaler`, tensors,
+                dicts,
+                lists, or any object with `state_dict` and `load_state_dict`.
+
+        Raises:
+            UsageError: If an object is unsupported, the per-rank state exceeds its size limit, or the loop
+                has
+                started. After the first few steps, a late call turns protection off instead.
+
+        Example:
+            ```python
+            counters = {"tokens": 0}  # equal on all ranks
+            local = {"padding": 0}  # differs between ranks
+            run.protect(model=model, optimizer=optimizer, counters=counters, per_rank={"local": local})
+            ```
         """
         if self._worker is None:
             return
         session = self._worker.session
         if self._looped:
-            session.unsupported("run.protect() after run.steps(): protect everything before the loop.")
+            session.unsupported("run.protect() after run.steps(): register all state before the loop.")
             return
         session.protected.add(**objects)
         if per_rank:
@@ -326,12 +427,29 @@ class Run:
         self._worker.faults.at("setup")
 
     def on_promote(self, work: Callable[[int], None]) -> Callable[[int], None]:
-        """Call `work(rank)` on a worker that takes a rank over, from a dead one or in a planned move: the state is
-        the rank's, and no step has been served yet. If it dies in there, the next one is called. Also a decorator;
-        without Keepstep nobody is ever promoted. Raises UsageError once the loop has begun.
+        """Register a callback to run when this worker takes over a rank, after a failure or in a migration.
+
+        The callback runs after the rank's state has been restored and before the worker's first step. If the
+        worker fails during the callback, its replacement runs it again. It never runs in an unprotected run.
+
+        Args:
+            work: Called with the rank. Callbacks run in the order of registration.
+
+        Returns:
+            `work`, so that this method can be used as a decorator.
+
+        Raises:
+            UsageError: If the loop has started.
+
+        Example:
+            ```python
+            @run.on_promote
+            def reopen_log(rank: int) -> None:
+                logging.basicConfig(filename=f"rank-{rank}.log", force=True)
+            ```
         """
         if self._looped:
-            raise UsageError("run.on_promote() after run.steps(): say it before the loop.")
+            raise UsageError("run.on_promote() after run.steps(): call it before the loop.")
         self._on_promote.append(work)
         return work
 
@@ -346,16 +464,42 @@ class Run:
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None
     ) -> Iterator[Step] | Iterator[passthrough.PlainStep]:
-        """The training loop: `for step in run.steps(loader, epochs=3)`, or `until=` a number of updates.
+        """Return the iterator of the training loop. A run has exactly one loop.
 
-        Raises UsageError for a loader that cannot be resumed, or a loop without an end.
+        After a failure, the iterator yields the batches since the last committed update again. All ranks must
+        make the same number of updates. If both `epochs` and `until` are given, the loop ends at the first
+        limit reached.
+
+        Args:
+            loader: The source of batches, usually a `DataLoader`. Without one, each step's batch is `None`.
+            epochs: The number of passes over `loader`. Defaults to 1, or to no limit if `until` is given.
+            until: Stop after this many optimizer updates.
+
+        Returns:
+            An iterator that yields one `Step` per batch.
+
+        Raises:
+            UsageError: If neither `loader` nor `until` is given, this is the second call, the loader's
+                position
+                cannot be restored, or the registered state is incomplete or unsupported.
+
+        Example:
+            ```python
+            for step in run.steps(loader, epochs=3):
+                with step as batch:
+                    model(batch).mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+            ```
         """
         if loader is None and until is None:
-            raise UsageError("run.steps() without an end: name a loader and epochs=, or until=.")
+            raise UsageError("run.steps() requires a loader or until=<number of steps>.")
         if loader is not None and epochs is None and until is None:
             epochs = 1
         if self._looped:
-            raise UsageError("run.steps() a second time: a run has one loop; put all its phases into it.")
+            raise UsageError(
+                "run.steps() was called twice. A run has one loop: put all training phases in it."
+            )
         self._looped = True
         worker = self._worker
         if worker is None:
@@ -422,16 +566,37 @@ class Run:
         assert self._loop is not None
         session, progress = self._loop.session, self._loop.progress
         if not progress.closed_gates and decides_on_rubbish(session, progress):
-            session.leave("the script left its loop over a step that is void", status=EXIT_PEER_LOST)
+            session.leave("the script left its loop based on an aborted step", status=EXIT_PEER_LOST)
         while not progress.closed_gates:
             self._loop.pass_empty_gate()
         session.set_past_barriers(True)
 
     def report(self, **values: Any) -> None:
-        """Note numbers of the step under way (its loss), before optimizer.step(): each committed step has
-        exactly one line in the run directory's reports.
+        """Record metrics of the current step. Call this before `optimizer.step()`.
 
-        An invalid call raises UsageError in the first steps. Later it is ignored, with one warning.
+        The values are appended as one JSON line to `reports/rank-<rank>.jsonl` in the run directory. If a
+        retried step has several lines, the last one is valid. Calls are ignored during a warm-up, and if the
+        script was not started by `keepstep run`.
+
+        Args:
+            **values: Numbers or one-element tensors, by name. The names `step`, `generation`, `worker`,
+                `time_s`,
+                `final`, `fingerprint` and `resumed` are reserved.
+
+        Raises:
+            UsageError: If a value is not a number, a name is reserved, or the call follows `optimizer.step()`
+                in
+                the same block. After the first few steps, an invalid call is ignored instead, with one
+                    warning.
+
+        Example:
+            ```python
+            with step as batch:
+                loss = model(batch).mean()
+                loss.backward()
+                run.report(loss=loss.item())
+                optimizer.step()
+            ```
         """
         worker = self._worker
         if worker is None or not worker.session.live:
@@ -448,9 +613,23 @@ class Run:
                 worker.session.say(f"{caller_location()}: ignored: {error}")
 
     def finish(self, work: Callable[[], None]) -> None:
-        """Do `work` once, on rank 0, after the loop, protected: if its player dies, the replacement does it.
+        """Run `work` on rank 0 after the loop, with protection. Call this on every rank.
 
-        It is refused to communicate: the others wait for its end.
+        The other ranks wait until `work` returns. If rank 0 fails first, its replacement runs `work` again,
+        so it must be safe to repeat. Several calls run in order. Collectives between the loop and this call
+        turn protection off.
+
+        Args:
+            work: A function without arguments. It must not communicate with other ranks.
+
+        Raises:
+            UsageError: In a protected run, if called before `steps`, or if `work` communicates with other
+                ranks.
+
+        Example:
+            ```python
+            run.finish(lambda: torch.save(model.module.state_dict(), "final.pt"))
+            ```
         """
         session = self._session
         if session is None or (self._loop is None and session.checks.failing) or not dist.is_initialized():
@@ -458,14 +637,16 @@ class Run:
                 work()
             return
         if self._loop is None:
-            raise UsageError("run.finish() before run.steps(): it is what comes after the loop.")
+            raise UsageError("run.finish() before run.steps(): call it after the loop.")
         if self._collectives_at_end not in (None, session.groups.collectives):
             session.disable_protection(COLLECTIVE_BEFORE_FINISH)
         self._close_loop()
         session.set_past_barriers(False)
         done = False
         self._finishes += 1
-        while self._loop.progress.closed_gates <= self._finishes:  # one gate ends the loop, and one each work
+        while (
+            self._loop.progress.closed_gates <= self._finishes
+        ):  # one barrier ends the loop, plus one per call
             if self.rank == 0 and not done:
                 session.page.enter(Phase.ASIDE)
                 session.groups.settle(place=Place.LAST_WORK)

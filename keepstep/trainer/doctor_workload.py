@@ -31,7 +31,7 @@ FAULT_DELAY_S = 1.0
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> float:
-    """A position-dependent sum over the bits of float32 tensors, small enough to be an exact float."""
+    """Return a position-dependent sum of the bits of float32 tensors, small enough to be an exact float."""
     total = 0
     for tensor in tensors:
         bits = tensor.detach().flatten().view(torch.int32)

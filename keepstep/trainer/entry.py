@@ -1,6 +1,7 @@
-"""`keepstep.init` for the PyTorch that is installed: the protected one, or, where a required piece is missing, none.
+"""Select the implementation of `keepstep.init`: protected, or the fallback if PyTorch lacks a required
+feature.
 
-What the protected one imports may be missing itself, so that is decided before any of it is loaded.
+The choice is made before importing the protected implementation, whose own imports may be missing.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from keepstep.trainer import torch_internals
 
 
 def load(name: str) -> Any:
-    """`init` or `Run`."""
+    """Return `init` or `Run` from the selected implementation."""
     missing = [
         piece for piece in torch_internals.missing() if piece.purpose not in torch_internals.OPTIONAL_FEATURES
     ]

@@ -1,7 +1,7 @@
-"""A job on a PyTorch that lacks what protection needs: it trains, unprotected, and says so.
+"""The unprotected API, used if the installed PyTorch lacks a feature that protection requires.
 
-Under `keepstep run` the ranks find each other through the job's own store; a worker's death then ends the
-job, as without Keepstep. Only promised parts of PyTorch are used here.
+Under `keepstep run` the ranks rendezvous through the job's store. A worker failure then ends the job, as it
+would without Keepstep. This module uses only public PyTorch APIs.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Page, Phase
 from keepstep.wire.tls import TlsFiles
 
-REASON = "a piece of PyTorch is missing"  # set by whoever found out
+REASON = "a required PyTorch feature is missing"  # set by the caller that selects the fallback
 CHECK = "torch"
 
 
 class Run:
-    """The same face as the protected run, with nothing behind it."""
+    """An unprotected run with the same interface as `keepstep.trainer.api.Run`."""
 
     is_protected = False
     live = True
@@ -48,7 +48,7 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """The rank that this process plays."""
+        """The global rank of this process."""
         return dist.get_rank()
 
     @property
@@ -64,30 +64,32 @@ class Run:
         return torch.device("cpu")
 
     def protect(self, *, per_rank: dict[str, Any] | None = None, **objects: Any) -> None:
-        """Nothing is kept."""
+        """Do nothing: an unprotected run restores no state."""
 
     def on_promote(self, work: Callable[[int], None]) -> Callable[[int], None]:
-        """Nobody is ever promoted."""
+        """Return `work` without registering it: an unprotected run promotes no workers."""
         return work
 
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None
     ) -> Iterator[passthrough.PlainStep]:
-        """The loop as under plain torchrun."""
+        """Return an unprotected training loop."""
         if loader is None and until is None:
-            raise UsageError("run.steps() without an end: name a loader and epochs=, or until=.")
+            raise UsageError("run.steps() requires a loader or until=<number of steps>.")
         if self._looped:
-            raise UsageError("run.steps() a second time: a run has one loop; put all its phases into it.")
+            raise UsageError(
+                "run.steps() was called twice. A run has one loop: put all training phases in it."
+            )
         self._looped = True
         if loader is not None and epochs is None and until is None:
             epochs = 1
         return iter(passthrough.PlainLoop(loader, epochs, until))
 
     def report(self, **values: Any) -> None:
-        """Reports belong to protected runs."""
+        """Do nothing: only protected runs write reports."""
 
     def finish(self, work: Callable[[], None]) -> None:
-        """Do `work` on rank 0."""
+        """Run `work` on rank 0."""
         if dist.get_rank() == 0:
             work()
 
@@ -101,7 +103,7 @@ def init(
     symmetric: bool = False,
     on_rank_change: Callable[[int, int], None] | None = None,
 ) -> Run:
-    """Take the place of `dist.init_process_group`. Raises UsageError for a second call."""
+    """Initialize torch.distributed without protection. Raises UsageError on a second call."""
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
@@ -116,14 +118,18 @@ def init(
 
 
 def _end_groups() -> None:
-    """gloo's threads must not outlive the interpreter's teardown; a model may hold the group beyond its end."""
+    """Destroy the process group once gloo's threads are idle.
+
+    They must not be active during interpreter teardown, and a model may keep the group alive after it is
+    destroyed.
+    """
     await_rest()
     if dist.is_initialized():
         dist.destroy_process_group()
 
 
 class _Worker:
-    """Waits for its rank as every worker does, and then goes its own way."""
+    """A minimal worker that waits for its rank from the agent and takes no part in recovery."""
 
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
@@ -135,7 +141,7 @@ class _Worker:
         self._link = Link(self._identity, self._hear, self._orphaned)
 
     def start(self, backend: str | None) -> None:
-        """Report, park, and make the group of all ranks."""
+        """Report that this worker is unprotected, wait for a rank and create the default process group."""
         worker = self._identity.worker
         sys.stderr.write(f"keepstep: worker {worker} runs unprotected: {REASON}\n")
         sys.stderr.flush()
@@ -144,7 +150,7 @@ class _Worker:
         self._link.start()
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))
         self._link.send(WorkerIdle(worker=worker, readiness="warm", pid=os.getpid()))
-        while not self._named.wait(1.0):  # the link ends this process when its agent is gone
+        while not self._named.wait(1.0):  # the agent client exits the process if the agent is lost
             pass
         generation = self._generation
         assert generation is not None
@@ -175,10 +181,10 @@ class _Worker:
                 pass
 
     def _orphaned(self, alone_s: float) -> None:
-        self._leave(f"it has had no agent for {alone_s:.0f} s", EXIT_ORPHANED)
+        self._leave(f"no agent for {alone_s:.0f} s", EXIT_ORPHANED)
 
     def _leave(self, reason: str, status: int) -> None:
-        sys.stderr.write(f"keepstep: worker {self._identity.worker} leaves: {reason}\n")
+        sys.stderr.write(f"keepstep: worker {self._identity.worker} exits: {reason}\n")
         sys.stderr.flush()
         self._page.exit_status = status
         os._exit(status)

@@ -1,8 +1,9 @@
-"""What workers are forked from (`--preload`): a process that has imported the slow modules once, and waits.
+"""The fork server behind `--preload`: it imports slow modules once, then forks workers on request.
 
-`python -u -m keepstep.trainer.forkserver DESCRIPTOR MODULES`; the agent at the other end of the socket sends one datagram for
-each worker. The child becomes what `python -u SCRIPT` would have been: its own session, environment, output,
-`__main__`, and the same look to `ps` and /proc. Nothing of the agent, the job or the GPU is touched before the fork.
+It is started as `python -u -m keepstep.trainer.forkserver DESCRIPTOR MODULES`. The agent sends one datagram
+per worker over that socket. Each child is equivalent to `python -u SCRIPT`: it has its own session,
+environment, output and `__main__`, and looks the same in `ps` and /proc. No agent, job or GPU state is
+initialized before the fork.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from keepstep.trainer.runtime.rank_environment import guard_rank_variables, reco
 from keepstep.trainer.runtime.script_runner import run, show_as
 from keepstep.trainer.runtime.spare_start import wait_for_rank
 
-MOST_BYTES = 1 << 20  # of an order; the socket's own limit is lower
-OWN = ("keepstep.trainer.api",)  # every script that is protected needs it
+MOST_BYTES = 1 << 20  # the socket's own limit is lower
+OWN = ("keepstep.trainer.api",)  # every protected script imports these
 
 
 def serve(agent: socket.socket) -> dict[str, Any]:
-    """Fork a worker for every order. Returns the order in the child; ends the process when the agent is gone."""
+    """Fork a worker for each request, and return the request in the child. Exit when the agent disconnects."""
     children: set[int] = set()
     while True:
         data, descriptors, _, _ = socket.recv_fds(agent, MOST_BYTES, 2)
@@ -36,7 +37,7 @@ def serve(agent: socket.socket) -> dict[str, Any]:
             os._exit(0)
         order = json.loads(data)
         if "reap" in order:
-            # Until then its number is nobody else's, and the agent can read how it ended.
+            # Until the child is reaped, its PID is not reused and the agent can read its exit status.
             if order["reap"] in children:
                 os.waitpid(order["reap"], 0)
                 children.discard(order["reap"])
@@ -52,7 +53,7 @@ def serve(agent: socket.socket) -> dict[str, Any]:
         for descriptor in descriptors:
             os.close(descriptor)
         with os.fdopen(ready, encoding="utf-8") as answer:
-            trouble = answer.read()  # ends when the child has become the worker
+            trouble = answer.read()  # EOF once the child is set up
         if trouble:
             os.waitpid(pid, 0)
         else:
@@ -61,7 +62,7 @@ def serve(agent: socket.socket) -> dict[str, Any]:
 
 
 def _become(order: Mapping[str, Any], descriptors: Sequence[int], told: int) -> None:
-    """Be another process in all that others see. What goes wrong is said through `told`, and ends it."""
+    """Set up the forked child as a worker. On an error, write it to `error_fd` and exit."""
     try:
         os.setsid()
         os.chdir(order["directory"] or ".")
@@ -91,9 +92,9 @@ def _cuda_is_initialized() -> bool:
 
 
 def main(agent: socket.socket, modules: str) -> None:
-    """Import, say so, serve; in the child, be the worker."""
+    """Import `modules`, report readiness and serve fork requests. In a child, run the worker's command."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    gc.disable()  # a million objects are made, none of them garbage
+    gc.disable()  # the imports create about a million objects, none of them garbage
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
@@ -106,7 +107,7 @@ def main(agent: socket.socket, modules: str) -> None:
             if _cuda_is_initialized():
                 agent.send(json.dumps({"unsafe": f"importing {name} initializes CUDA"}).encode())
                 return
-    gc.freeze()  # the collector of a worker leaves the shared pages alone
+    gc.freeze()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
     agent.send(json.dumps({"ready": True}).encode())
     inherited = keep_inherited()

@@ -1,6 +1,6 @@
-"""The same script without Keepstep: under torchrun, plain python, or KEEPSTEP_DISABLE=1.
+"""Run a script unprotected: under torchrun, plain python, or KEEPSTEP_DISABLE=1.
 
-Nothing is protected and nothing changes: the loop serves batches, the blocks let exceptions pass.
+The loop only yields batches, and exceptions propagate out of its blocks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from keepstep.trainer.distributed.gloo import keep_until_exit
 
 
 def start(backend: str | None, reason: str) -> None:
-    """Initialise torch.distributed as torchrun's environment says, or alone; says once that it is unprotected."""
+    """Initialize torch.distributed from torchrun's environment, or with one rank. Rank 0 prints a notice."""
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         dist.init_process_group(backend)
     else:
@@ -45,7 +45,7 @@ class PlainStep:
         self.batch = batch
 
     def aside(self) -> AbstractContextManager[None]:
-        """Nothing has to be repeated here."""
+        """Return a context manager that does nothing."""
         return nullcontext()
 
     def __enter__(self) -> Any:
@@ -54,13 +54,13 @@ class PlainStep:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Exceptions pass."""
+        """Let exceptions propagate."""
 
 
 class PlainLoop:
-    """Counts updates through the same optimizer hook, so that step.number and `until` mean the same.
+    """An unprotected loop that counts updates like the protected one, so `step.number` and `until` agree.
 
-    An update that a GradScaler skips is one, too: no hook hears of it.
+    An update that a GradScaler skips also counts, although no optimizer hook runs for it.
     """
 
     def __init__(self, loader: Any, epochs: int | None, until: int | None) -> None:

@@ -1,8 +1,8 @@
-"""What the script holds of one step: the block, and the aside before it.
+"""One iteration of the training loop: the `with step` block and the aside before it.
 
-`with step as batch:` swallows an interrupted step, and the loop serves the same batch again. An
-exception of the user's own code passes through in a healthy step, and is swallowed in a poisoned
-one, where forward and backward run on rubbish.
+`with step as batch:` suppresses the interruption of a step, and the loop retries the same batch. An exception
+from user code propagates in a healthy step. It is suppressed in a poisoned step, where forward and backward
+run on invalid data.
 """
 
 from __future__ import annotations
@@ -32,8 +32,31 @@ class StepLoop(Protocol):
 
 
 class Step:
-    """One iteration. `number`: index of the update under way; `micro`: of the batch within it;
-    `index`: of the batch within the training. All of them survive failures, unlike enumerate()."""
+    """One iteration of the training loop, yielded by `Run.steps`.
+
+    Enter it once, as `with step as batch:`, around the forward pass, the backward pass and
+    `optimizer.step()`. A block without `optimizer.step()` is a micro-batch of the next update. If a rank
+    fails before the update, the block ends early without an exception, and every batch since the last update
+    is retried.
+
+    Unlike a counter from `enumerate`, the counters below stay correct after a failure.
+
+    Attributes:
+        number: Zero-based index of the current optimizer update.
+        micro: Zero-based index of the batch within that update.
+        index: Zero-based index of the batch within the whole run.
+        batch: The batch that `with step` returns, or `None` in a loop without a loader.
+
+    Example:
+        ```python
+        for step in run.steps(loader, epochs=3):
+            with step as batch:
+                (model(batch).mean() / 4).backward()
+                if step.micro == 3:  # accumulate four batches per update
+                    optimizer.step()
+                    optimizer.zero_grad()
+        ```
+    """
 
     def __init__(self, loop: StepLoop, *, number: int, micro: int, index: int, batch: Any) -> None:
         self.loop = loop
@@ -44,15 +67,47 @@ class Step:
         self._entered = False
 
     def aside(self) -> Aside:
-        """For evaluation, reductions for logs and checkpoints, before the block: served again after a
-        failure, together with the step."""
-        # Behind a committed block nothing is served again: a replacement would never come to its collectives.
+        """Return a context manager for evaluation, logging and checkpoints.
+
+        Place it before the `with step` block. Code in it may run collectives. If a rank fails, the aside ends
+        early without an exception and the whole iteration is retried, so the code must be safe to repeat.
+        Asides also run during a warm-up: guard file writes with `run.live`.
+
+        Returns:
+            A context manager that yields nothing.
+
+        Raises:
+            UsageError: On entry, if the aside is inside the `with step` block.
+
+        Example:
+            ```python
+            for step in run.steps(loader, epochs=3):
+                with step.aside():
+                    if step.number % 500 == 0:
+                        accuracy = evaluate(model)
+                        if run.rank == 0 and run.live:
+                            print(step.number, accuracy)
+                with step as batch:
+                    ...
+            ```
+        """
+        # Code after a committed block is never retried, so a replacement would not join its collectives.
         behind = self._entered and self.loop.barrier_passed
         return Aside(self.loop, Place.OUTSIDE if behind else Place.ASIDE)
 
     def __enter__(self) -> Any:
+        """Begin the block.
+
+        Returns:
+            The batch, or `None` in a loop without a loader.
+
+        Raises:
+            UsageError: If this step was already entered, or another block is open.
+        """
         if self._entered:
-            raise UsageError("`with step:` twice in one iteration: take the next step from run.steps().")
+            raise UsageError(
+                "`with step:` was entered twice in one iteration. Take the next step from run.steps()."
+            )
         self._entered = True
         self.loop.enter_block()
         return self.batch
@@ -66,7 +121,7 @@ class Step:
 
 
 class Aside:
-    """Collectives in here raise while the job recovers; the aside swallows that."""
+    """The context manager of `Step.aside`. It suppresses errors that a recovery causes in collectives."""
 
     def __init__(self, loop: StepLoop, place: Place) -> None:
         self._loop = loop

@@ -204,7 +204,7 @@ class NcclGroup:
 
 
 def first_tensor(value: Any) -> torch.Tensor | None:
-    """The first tensor in nested arguments. A gather has no outputs except on its root."""
+    """Return the first tensor in nested arguments. A gather has no outputs except on its root."""
     if isinstance(value, list | tuple):
         return next((found for item in value if (found := first_tensor(item)) is not None), None)
     return value if isinstance(value, torch.Tensor) else None

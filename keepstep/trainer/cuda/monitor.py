@@ -44,7 +44,7 @@ def monitored_fabric(session: Session, hostname: str) -> NcclFabric:
 
 
 class Monitor:
-    """Runs until the fabric is cut and aborted."""
+    """Watches one fabric, and runs until it has been aborted."""
 
     def __init__(self, session: Session, fabric: NcclFabric) -> None:
         self._session, self._fabric, self._store = session, fabric, session.store

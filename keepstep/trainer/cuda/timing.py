@@ -1,11 +1,12 @@
-"""How long a GPU computed in each step, without its waits for other ranks: by events on its stream. NEVER RUN on a GPU.
+"""Measure a GPU's compute time per step, excluding waits for other ranks. Never run on a real GPU.
 
-The host runs ahead of a GPU, so the host's clock tells neither computing nor waiting. A stream passes an event when all
-that was queued before it is done: between one event ahead of a wait and one behind it the stream had nothing of its own to
-do. All events lie on the one stream that the script computes on. So a collective beside which it computes on costs nothing,
-whatever stream it runs on itself, and the events are passed in their order. Nobody waits for them: they are read steps later.
+The host runs ahead of the GPU, so its clock measures neither. Instead, CUDA events are recorded before and
+after each wait; between them the stream had no work of its own. All events are on the script's compute
+stream, so they complete in order, and a collective that overlaps with compute does not count as a wait.
+Events are never waited for: they are read some steps later.
 
-The stream waits for a collective either directly, or through an event of another stream, as with FSDP2. Both count.
+The stream waits for a collective either directly, or through an event of another stream, as with FSDP2. Both
+count.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MOST_WAITS = 2048  # of one step; later ones count as computing, on all ranks alike
-MOST_STEPS = 8  # that the host is ahead of the GPU; older ones are forgotten
+MOST_WAITS = 2048  # per step; further waits count as compute time, on all ranks alike
+MOST_STEPS = 8  # unread steps kept while the host is ahead of the GPU; older ones are dropped
 
 
 class _Step:
-    """The events of one step: where it begins and ends, and around each wait."""
+    """The events of one step: at its start, at its end, and around each wait."""
 
     __slots__ = ("began", "ended", "generation", "waits")
 
@@ -41,21 +42,21 @@ class _Step:
 
 
 class DeviceWaits(Waits):
-    """`Waits` by the clock of `device`, which is `torch.cuda` or has the same Event and streams."""
+    """A `WaitTimer` that uses device events. `device` is `torch.cuda`, or an object with the same interface."""
 
     def __init__(self, device: Any, generation: Callable[[], int]) -> None:
         self._device, self._generation = device, generation
         self._stream: Any = None
-        self._step: _Step | None = None  # under way; None until a first one has ended
+        self._step: _Step | None = None  # the current step; None until the first one has ended
         self._ahead: deque[_Step] = deque(maxlen=MOST_STEPS)
         self._free: list[Any] = []
-        self._bucket: Any = None  # behind the newest bucket that C++ got, until a wait is seen
+        self._bucket: Any = None  # event after the latest bucket handed to C++, until the next wait
         self._waiting = False
         self._computed_ns = 0
         super().__init__()
 
     def around(self, wait: Callable[P, T]) -> Callable[P, T]:
-        """`wait`, with the time in which the device stands still for it noted. Of nested ones the outermost counts."""
+        """Wrap `wait` to record how long it stalls the device. Only the outermost of nested waits counts."""
 
         def noted(*args: P.args, **kwargs: P.kwargs) -> T:
             step = self._step
@@ -79,7 +80,7 @@ class DeviceWaits(Waits):
 
     @property
     def handed_ns(self) -> int:
-        """Whether C++ has a bucket behind which no wait was seen yet: 1 or 0. Setting it marks the newest one."""
+        """1 if a bucket was handed to C++ since the last wait, else 0. Setting it records a new bucket."""
         return int(self._bucket is not None)
 
     @handed_ns.setter
@@ -88,15 +89,15 @@ class DeviceWaits(Waits):
             self._bucket = self._mark(self._bucket)
 
     def end(self, began_ns: int) -> None:
-        """A wait is over. What `around` saw is noted already; here ends what C++ waited for, behind its newest bucket."""
+        """End the wait in C++ that follows the latest bucket. `around` has already recorded other waits."""
         if self._bucket is not None and self._step is not None:
             self._step.waits.append((self._bucket, self._mark()))
             self._bucket = None
 
     def take(self, spent_ns: int) -> int:
-        """A step has ended. How long the device computed in the newest one that it is through with, in ns; 0: none yet.
+        """End a step. Return the compute time in ns of the latest step that the device has finished, or 0.
 
-        A step with a recovery in it tells nothing, nor do those before it that were not read yet.
+        A step that includes a recovery is discarded, along with earlier steps that were not read yet.
         """
         if self._stream is None:
             self._stream = self._device.current_stream()
@@ -112,20 +113,20 @@ class DeviceWaits(Waits):
         return self._computed_ns
 
     def _may_note(self, step: _Step) -> bool:
-        # An event in the midst of a capture would break the script's CUDA graph.
+        # Recording an event during a capture would break the script's CUDA graph.
         return len(step.waits) < MOST_WAITS and not self._device.is_current_stream_capturing()
 
     def _mark(self, event: Any = None) -> Any:
-        """An event, this one or one that is free, behind all that is queued now."""
+        """Record `event`, or one from the pool, after all queued work, and return it."""
         if event is None:
             event = self._free.pop() if self._free else self._device.Event(enable_timing=True)
         event.record(self._stream)
         return event
 
     def _read(self, step: _Step) -> int:
-        """Own time of a step that the device is through with, in ns. Its events are free again."""
+        """Return the compute time of a finished step in ns, and return its events to the pool."""
         own_ms = step.began.elapsed_time(step.ended)
-        self._free.append(step.began)  # the last one begins the next step
+        self._free.append(step.began)  # the end event is the next step's start event
         for began, ended in step.waits:
             own_ms -= began.elapsed_time(ended)
             self._free += began, ended
@@ -133,7 +134,7 @@ class DeviceWaits(Waits):
 
 
 def install(session: Session, gate: Gate, device: Any = torch.cuda) -> None:
-    """From now on the device's clock tells computing from waiting, wherever this rank waits for others."""
+    """Measure all waits of this rank with device events from now on."""
     waits = DeviceWaits(device, lambda: session.generation_number)
     session.groups.waits = waits
     gate._reduce = waits.around(gate._reduce)  # type: ignore[method-assign]

@@ -1,19 +1,15 @@
-"""The gate of ranks that share a node: an all-reduce (largest value) over words of their shared-memory pages.
+"""The two implementations of the commit barrier's max all-reduce. The caller interprets the result.
 
-Each rank writes one word into its own page and looks for those of the others. A word says generation,
-number of the gate within it, and the value, so that one aligned store tells all of it: nobody is ever
-seen half-way, and a word of an older generation passes for nothing. A rank can be one gate ahead of
-another, never two, since the next gate needs everybody: two words a page, used by turns, are enough.
-Nobody is woken: that would cost each gate a system call, and could take the core from whoever makes it.
-What a passed gate means is decided elsewhere.
+`LocalBarrier` is used if all ranks share a node. Each rank writes one word to its own shared-memory segment
+and polls those of the others. The word holds the generation, the barrier count and the value, so one aligned
+store publishes all three, and a word from an older generation never matches. A rank can be at most one
+barrier ahead of another, so two alternating words per segment suffice. Waiters are not woken: that would cost
+a system call per barrier, and could preempt the caller.
 
-The gate of ranks on several nodes: an all-reduce (largest value) in as many rounds as N - 1 has binary digits.
-
-In round k each rank sends the largest value that it has heard to the rank 2^k places after it, and hears from the one
-as far before it. After the last round it has heard, directly or not, from everybody (the dissemination barrier:
-Hensgen, Finkel, Manber, Two algorithms for barrier synchronization, 1988); to hear a value twice does no harm to a
-maximum. gloo's own all-reduce passes it round a ring: 2 (N - 1) messages, one after the other.
-What a passed gate means is decided elsewhere.
+`NetworkBarrier` is a dissemination barrier (Hensgen, Finkel, Manber, Two algorithms for barrier
+synchronization, 1988) with ceil(log2 N) rounds. In round k, each rank sends its current maximum to the rank
+2^k after it, and receives from the rank 2^k before it. Receiving a value twice does not change a maximum.
+gloo's own ring all-reduce would take 2 (N - 1) sequential messages.
 """
 
 from __future__ import annotations
@@ -34,14 +30,14 @@ from keepstep.wire.shared_memory import GATE_WORDS
 _GENERATION_BITS, _COUNT_BITS, _VALUE_BITS = 24, 24, 16
 _COUNT_MASK = (1 << _COUNT_BITS) - 1
 _HEAD_BYTES = mmap.PAGESIZE
-# Ranks that all have a core of their own meet within this time mostly: cheaper than to fall asleep.
+# Ranks with a core each usually arrive within this time, so spinning is cheaper than sleeping.
 _SPIN_NS = 150_000
-# Afterwards a nap lasts this part of the wait so far, and never longer than that many seconds.
+# After that, each sleep lasts this fraction of the wait so far, up to the maximum.
 _NAP_PART, _LONGEST_NAP_S = 1 / 16, 0.002
 
 
 class _Words:
-    """The gate's words of one page, mapped on their own: a page's records are nobody else's business."""
+    """The barrier words of one segment, mapped without the state records that follow them."""
 
     def __init__(self, path: str) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -57,9 +53,10 @@ class _Words:
 
 
 class NodeGate:
-    """This rank's gate in one generation. `own`: path of its page; `others`: those of all other ranks.
+    """This rank's shared-memory barrier for one generation.
 
-    Raises OSError when a page cannot be mapped.
+    `own` is the path of its segment, and `others` are those of the other ranks. Raises OSError if one cannot
+    be mapped.
     """
 
     def __init__(self, generation: int, own: str, others: Sequence[str]) -> None:
@@ -71,9 +68,10 @@ class NodeGate:
         self._spin_ns = _SPIN_NS if len(os.sched_getaffinity(0)) > len(self._others) else 0
 
     def reduce(self, value: int, interrupted: Callable[[], bool]) -> int | None:
-        """Contribute, wait for all; the largest contribution, or None once `interrupted()`.
+        """Contribute `value` and wait for all ranks. Return the maximum, or None once `interrupted()` is
+        true.
 
-        `value`: 0, or the number of a generation that comes after this one.
+        `value` is 0 or the number of a later generation.
         """
         count = self._count = self._count + 1
         key = (self._tag << _COUNT_BITS | (count & _COUNT_MASK)) << _VALUE_BITS
@@ -94,17 +92,17 @@ class NodeGate:
         return self._base + ahead if ahead else 0
 
     def close(self) -> None:
-        """Unmap. Nobody may be inside `reduce`."""
+        """Unmap the segments. No thread may be inside `reduce`."""
         for words in (self._own, *self._others):
             words.close()
 
 
-GATE_TAG = (1 << 31) - 1  # the largest that gloo takes; a script's sends and receives may have any other
+GATE_TAG = (1 << 31) - 1  # the largest tag that gloo accepts; scripts may use any other
 _CPU = torch.device("cpu")
 
 
 class _Round:
-    """One message to a rank and one from another. No two rounds have the same peers: one tag is enough."""
+    """One send and one receive. No two rounds have the same peers, so one tag suffices."""
 
     __slots__ = ("after", "before", "heard", "receive", "told")
 
@@ -115,24 +113,27 @@ class _Round:
 
 
 class FarGate:
-    """This rank's gate in one generation, over its inner world group. Raises RuntimeError when that is broken."""
+    """This rank's barrier over the inner world group of one generation. Raises RuntimeError if the group
+    fails.
+    """
 
     def __init__(self, inner: Any, rank: int, size: int) -> None:
-        # gloo's own half, where there is no other: one layer less at every message
+        # Call the gloo backend directly if it is the only one, which saves a dispatch per message.
         self._peers: Any = inner._get_backend(_CPU) if type(inner) is dist.ProcessGroup else inner
         self._rounds = [
             _Round((rank + (1 << k)) % size, (rank - (1 << k)) % size) for k in range((size - 1).bit_length())
         ]
-        self.largest = 0  # of all contributions, once a gate is passed
+        self.largest = 0  # the result, once the barrier has completed
         self._expect()
 
     def contribute(self, value: int) -> ThreadedWork:
-        """Tell `value`, and hear from all others: over when that is done."""
+        """Contribute `value`, and return a work that completes when all ranks have contributed."""
         self.largest = value
         return ThreadedWork(self._reduce)
 
     def _expect(self) -> None:
-        # gloo sends a message when its receiver is known to wait for it: told now, it costs the next gate no time.
+        # gloo only sends once the receive is posted. Posting it now takes that latency out of the next
+        # barrier.
         for one in self._rounds:
             one.receive = self._peers.recv([one.heard], one.before, GATE_TAG)
 

@@ -11,7 +11,9 @@ import torch.distributed.distributed_c10d as c10d
 
 
 class BackendView:
-    """What `_get_backend` returns. The real backend is replaced at every recovery, so nobody may hold it."""
+    """The result of `_get_backend`. The real backend is replaced at every recovery, so callers must not hold
+    it.
+    """
 
     supports_coalescing = supports_splitting = supports_shrinking = supports_time_estimate = False
 

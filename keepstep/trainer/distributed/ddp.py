@@ -1,11 +1,11 @@
-"""What DDP's reducer holds in place of an elastic group: each bucket is handed on with the least that must happen.
+"""A low-overhead process group for DDP's reducer, and a fixed bucket layout across recoveries.
 
-It waits in C++ for the inner group's own work: no Python runs until the gate asks how the buckets ended.
-On a GPU, and whenever all is not well, the elastic group answers as it answers everybody.
+The reducer waits in C++ on the inner group's own work, so no Python runs until the commit barrier checks the
+buckets. On a GPU, and outside the fast path, calls go through the elastic group.
 
-The reducer sorts its parameters into buckets anew in its second iteration, and after each reset, by the order in which rank 0
-got their gradients. Ranks with different layouts add up what does not belong together, and another layout rounds otherwise:
-so the first one is kept for the job's life, and told to whoever joins.
+The reducer rebuilds its buckets in the second iteration and after each reset, in the order of rank 0's
+gradients. Ranks with different layouts would sum unrelated gradients, and a changed layout would round
+differently. So the first layout is kept for the whole job, and shared with workers that join.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ _ALLREDUCE = CODES["allreduce"]
 _CPU = torch.device("cpu")
 _LAYOUT_PARTS = 2  # the parameters' order with the number of buckets, then the buckets' sizes
 
-# Kept here: C++ holds only its own half of a group.
+# Keeps the Python objects alive: the reducer holds only their C++ base.
 _groups: weakref.WeakKeyDictionary[DistributedDataParallel, BucketGroup] = weakref.WeakKeyDictionary()
 
 
 class BucketGroup(dist.ProcessGroup):
-    """The same ranks as `elastic`, for one reducer."""
+    """A group with the same ranks as `elastic`, for one reducer."""
 
     def __init__(self, elastic: ElasticGroup) -> None:
         super().__init__(elastic.getRank(), elastic.size())  # type: ignore[call-arg]
         self._elastic = elastic
-        self.backend: Any = None  # gloo's own half of the inner group: one layer less at every bucket
+        self.backend: Any = None  # the inner group's gloo backend: saves a dispatch per bucket
         self.layout: list[list[int]] | None = None
-        self._heard: list[list[int]] = []  # of the layout that the reducer asks for just now
+        self._heard: list[list[int]] = []  # the parts received so far in the current rebuild
 
     def getRank(self) -> int:  # noqa: N802 - torch's name
         return self._elastic.getRank()
@@ -56,7 +56,7 @@ class BucketGroup(dist.ProcessGroup):
         return self._elastic.getGroupName()
 
     def allreduce(self, tensors: Any, options: Any) -> Any:  # type: ignore[override]
-        """Sum one bucket. Returns the inner group's work: its future fails when a peer is lost."""
+        """All-reduce one bucket. Return the inner group's work, whose future fails if a peer is lost."""
         elastic = self._elastic
         registry = elastic.registry
         if not registry.open or (self.backend is None and not self._find_backend()):
@@ -71,7 +71,9 @@ class BucketGroup(dist.ProcessGroup):
         return work
 
     def broadcast(self, tensors: Any, options: Any) -> Any:  # type: ignore[override]
-        """One part of the layout: a reducer broadcasts nothing else. Raises StepInterrupted when it is lost."""
+        """Broadcast one part of the layout, the reducer's only broadcast. Raises StepInterrupted on a
+        failure.
+        """
         (part,) = tensors
         heard, self._heard = self._heard, []
         if self.layout is not None:
@@ -79,7 +81,7 @@ class BucketGroup(dist.ProcessGroup):
         else:
             self._elastic.collective("broadcast", (tensors, options), {}).wait()
             if self._elastic.registry.poisoned:
-                raise StepInterrupted("the job recovers: DDP keeps the buckets that it has")
+                raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
         heard.append(part.tolist())
         if len(heard) == _LAYOUT_PARTS:
             self.layout = heard
@@ -88,7 +90,7 @@ class BucketGroup(dist.ProcessGroup):
         return DoneWork(tensors)
 
     def _find_backend(self) -> bool:
-        """Whether the inner group is one of gloo alone: with a GPU the elastic group answers."""
+        """Look up the gloo backend. Return False if the inner group also has NCCL, or is not connected."""
         inner = self._elastic.inner
         if type(inner) is dist.ProcessGroup:
             self.backend = inner._get_backend(_CPU)
@@ -109,24 +111,28 @@ for _name in fake_collectives.ANSWERS:
 
 
 def hand_over(modules: Iterable[nn.Module]) -> None:
-    """Let the reducer of every DDP wrapper within `modules` speak to such a group. A reset undoes it."""
+    """Give the reducer of every DDP wrapper in `modules` a `BucketGroup`. Resetting a wrapper undoes this."""
     for wrapper in find_wrappers(modules):
         if isinstance(wrapper, DistributedDataParallel) and isinstance(wrapper.process_group, ElasticGroup):
             if wrapper not in _groups:
                 _groups[wrapper] = BucketGroup(wrapper.process_group)
-            _groups[wrapper].backend = None  # an older generation's can only go when nobody holds it
+            _groups[wrapper].backend = None  # release the previous generation's backend
             wrapper.reducer._update_process_group(_groups[wrapper])
 
 
 def tell_layouts(store: dist.Store) -> None:
-    """Before the members of a generation meet: whoever knows one knows the same. Raises what the store raises."""
+    """Publish the known layouts, which are equal on all members, before the rendezvous. Store errors
+    propagate.
+    """
     for key, _, group in _by_key():
         if group.layout is not None:
             store.set(key, json.dumps(group.layout))
 
 
 def adopt_layouts(store: dist.Store) -> None:
-    """After they have met: a rehearsal has led to buckets of its own, or to none. Raises what the store raises."""
+    """Replace the buckets from a warm-up with the published layouts, after the rendezvous. Store errors
+    propagate.
+    """
     for key, wrapper, group in _by_key():
         if group.layout is None and store.check([key]):
             group.layout = json.loads(store.get(key))

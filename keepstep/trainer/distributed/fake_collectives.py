@@ -1,7 +1,7 @@
-"""What a collective answers when nobody is there: every peer is a clone of this rank.
+"""Local stand-ins for collectives, computed as if every peer were a copy of this rank.
 
-Used while a spare rehearses and while a poisoned step runs to its end. Counts, shapes and sizes
-stay consistent, values do not matter: they are overwritten by the transfer or thrown away.
+They are used during a warm-up and for the rest of a poisoned step. Counts, shapes and sizes stay consistent.
+The values do not matter: the state transfer overwrites them, or they are discarded.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 
 def _as_if_summed(tensor: torch.Tensor, size: int, options: Any) -> None:
-    """A sum over clones of this rank is `size` times its own value: counts stay plausible."""
+    """Reduce `size` copies of `tensor` in place, so that reduced counts stay plausible."""
     operation = getattr(options, "reduceOp", None)
     if operation is None or operation == dist.ReduceOp.SUM:
         tensor.mul_(size)
@@ -105,7 +105,7 @@ def _gather(size: int, rank: int, outputs: Any, inputs: Any, *_: Any) -> None:
 
 
 def _nothing(size: int, rank: int, *_: Any) -> None:
-    """A broadcast, a barrier, a send: the rank's own value is the answer."""
+    """Leave the arguments unchanged, for a broadcast, a barrier or a send."""
 
 
 ANSWERS: dict[str, Callable[..., None]] = {
@@ -137,6 +137,6 @@ ANSWERS: dict[str, Callable[..., None]] = {
 
 
 def answer(name: str, size: int, rank: int, arguments: Sequence[Any]) -> None:
-    """Write into the outputs of collective `name` what clones of this rank would have sent."""
+    """Fill the outputs of collective `name` as if every peer were a copy of this rank."""
     with torch.no_grad():
         ANSWERS[name](size, rank, *arguments)

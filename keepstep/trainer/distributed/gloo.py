@@ -1,38 +1,21 @@
-"""Inner gloo groups: made for one generation, cut when it ends.
+"""The inner gloo groups of one generation: connecting, aborting and detecting lost peers.
 
-gloo's abort() does nothing to a blocked collective (pytorch#130345). What frees it is shutdown(2)
-on the connected sockets of the group, never on its listener, which would end the process. The
-sockets are told by the port of the generation's own gloo device, so that no socket of the user's
-is ever touched.
+Aborting. gloo's abort() does not unblock a collective (pytorch#130345). Calling shutdown(2) on the group's
+connected sockets does; shutting down its listener would kill the process. Sockets are identified by the port
+of the generation's gloo device, so the script's own sockets are never touched.
 
-Only the reading side is shut, and the connection is held open for a while: gloo forgets a send whose write
-has failed (Pair::write returns without an error for EPIPE and ECONNRESET, and signalException passes over
-what stands in the transmit queue), and whoever waits for it waits for ever. So nobody's write may fail
-before everybody has cut: what is read ends, what is written goes nowhere.
+Only the read side is shut down, and the connection stays open for a while. gloo never completes a send whose
+write failed: Pair::write returns no error for EPIPE and ECONNRESET, and signalException skips the transmit
+queue. So no write may fail until all ranks have aborted.
 
-That is not enough where a message was half-way when its connection ended, as it nearly always is when a peer is
-killed while large tensors travel: gloo tells neither the sender of the rest nor the receiver. So a cut group is
-*over* once gloo has closed its connections and its threads are at rest: whoever still waits then waits for ever, and is
-freed without it (`keepstep.trainer.distributed.work`).
+If a connection ends in the middle of a message, gloo notifies neither the sender nor the receiver. That is
+the usual case when a peer is killed during a large collective. An aborted group therefore counts as quiesced
+once gloo has closed its connections and its threads are idle. Operations still pending then will never
+complete, and `keepstep.trainer.distributed.work` releases their waiters.
 
-What gloo's ranks tell each other to connect, fetched at once: gloo itself asks for each rank's on its own.
-
-With a request for each pair the store's agent would be busy for 20 minutes at 2,000 ranks. Each rank also numbers
-its connections, one for each other rank: they follow each other, so that the first number says all of them. What
-does not look like that travels as it is. It lives while one group connects, and is never asked about another.
-
-Whether gloo's threads are at rest: nothing that they do or wake is still to come. Told from outside (Linux).
-
-Two must know. The interpreter's end: a collective is over for its caller a moment before gloo's thread lets go of the
-tensors. To free one whose Python object went to it, that thread needs the interpreter; if it is being torn down by then,
-C++ calls std::terminate. Destroying the group is no way out where a model holds it. And whoever has cut a group: a thread
-that rests after its connections have ended waits for ever (`keepstep.trainer.distributed.gloo`).
-
-Notices when a peer is gone: the kernel says so of its connection, even where gloo forgets those who wait for it.
-
-A rank on another node is missed only once a survivor complains, and a survivor that waits for the rest of a message that
-was half-way never hears of its end from gloo (`keepstep.trainer.distributed.gloo`); one in a collective of NCCL hears nothing either.
-It costs nothing while all is well: a thread sleeps in the kernel.
+Detecting lost peers. The loss of a rank on another node is only noticed once a survivor reports it, but a
+survivor blocked in a partial message or in NCCL gets no error. A thread therefore waits in epoll for a hangup
+on gloo's connections, at no cost while they are healthy.
 """
 
 from __future__ import annotations
@@ -58,12 +41,12 @@ from keepstep.trainer.runtime.priority import batch_threads
 
 BACKEND = dist.ProcessGroup.BackendType
 OPERATION_TIMEOUT = timedelta(days=7)
-# By then every member has heard of the newer generation, or is gone.
+# By this time every live member has received the new generation.
 HOLD_S = 5.0
 LOOK_S = 0.005
 
-# Devices and groups have threads, for which their destructors wait. A forked process (a loader's worker) inherits the
-# objects without the threads: it must never free them, not even as garbage.
+# The destructors of devices and groups join their threads. A forked child (a DataLoader worker) inherits the
+# objects without the threads, so it must never free them, even by garbage collection.
 _with_threads: weakref.WeakSet[Any] = weakref.WeakSet()
 _held_in_a_fork: list[Any] = []
 os.register_at_fork(
@@ -72,7 +55,7 @@ os.register_at_fork(
 
 
 def _descriptors() -> Iterator[tuple[int, int]]:
-    """Every file descriptor of this process that is a socket, with the socket's inode."""
+    """Yield the descriptor and inode of every socket of this process."""
     for name in os.listdir("/proc/self/fd"):
         try:
             target = os.readlink(f"/proc/self/fd/{name}")
@@ -83,7 +66,7 @@ def _descriptors() -> Iterator[tuple[int, int]]:
 
 
 def _own_sockets() -> list[socket.socket]:
-    """Duplicates of every TCP socket of this process; the caller closes them."""
+    """Return duplicates of this process's TCP sockets. The caller must close them."""
     found = []
     for descriptor, _ in _descriptors():
         try:
@@ -107,7 +90,7 @@ def _listening_ports() -> set[int]:
 
 
 def _shut(connection: socket.socket) -> bool:
-    """End what is read from it. False: it had ended already, and nothing waits on it."""
+    """Shut down the read side. Return False if the connection had already ended."""
     try:
         connection.shutdown(socket.SHUT_RD)
     except OSError:
@@ -128,26 +111,26 @@ class GlooFabric:
         self._held: dict[int, socket.socket] = {}  # by inode
         self._cutting = threading.Lock()
         self.is_cut = False
-        self.is_over = False  # cut, and whatever still runs will never end by itself
-        self.is_left = False  # a newer one has taken its place: no step waits for this one
+        self.is_over = False  # aborted, and pending operations will never complete
+        self.is_left = False  # replaced by a newer fabric, so no step waits for this one
         self.on_over: Callable[[], None] = lambda: None
-        self.on_hangup: Callable[[str], bool] = lambda host: True  # asked again until it returns True
+        self.on_hangup: Callable[[str], bool] = lambda host: True  # called repeatedly until it returns True
         self._is_watched = False
         _with_threads.add(self)
 
     @property
     def endpoints(self) -> list[tuple[str, int]]:
-        """This process's listeners as (host, port), to be told to the peers."""
+        """This process's listeners as (host, port), to share with the peers."""
         return [(self._hostname, port) for port in sorted(self._ports)]
 
     def add_peers(self, endpoints: list[tuple[str, int]]) -> None:
-        """Learn the peers' listeners: connections towards them are ours as well."""
+        """Add the peers' listeners, so that outgoing connections to them are recognized too."""
         self._peers |= {(host, port) for host, port in endpoints}
 
     def connect(
         self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
     ) -> dist.ProcessGroup:
-        """A connected inner group. Raises RuntimeError (gloo's) when a peer does not come in time.
+        """Return a connected inner group. gloo raises RuntimeError if a peer does not connect in time.
 
         `requested` is the script's `pg_options`, which only NCCL uses.
         """
@@ -164,13 +147,15 @@ class GlooFabric:
         return group
 
     def watch(self) -> None:
-        """From now on `on_hangup` hears of a peer's end. To be called once the first group is connected: it has all ranks."""
+        """Start reporting lost peers to `on_hangup`. Call once the first group, which has all ranks, is
+        connected.
+        """
         if not self._is_watched:
             self._is_watched = True
             watch(self._connections(), self._hung_up)
 
     def cut(self) -> int:
-        """End every connection of this generation; returns how many. May be called twice."""
+        """Shut down this generation's connections, and return how many were open. Safe to call again."""
         with self._cutting:
             before = len(self._held)
             for connection in self._connections():
@@ -188,13 +173,13 @@ class GlooFabric:
         """After `cut`, wait until no device runs work of this generation."""
 
     def release(self) -> None:
-        """Free what the fabric holds of its groups, after they were detached."""
+        """Release the fabric's references to its groups, after they were detached."""
 
     def _hung_up(self, host: str) -> bool:
         return self.is_cut or self.is_left or self.on_hangup(host)
 
     def _connections(self) -> list[socket.socket]:
-        """Duplicates of this generation's connections; the caller closes them."""
+        """Return duplicates of this generation's connections. The caller must close them."""
         found = []
         for candidate in _own_sockets():
             try:
@@ -207,7 +192,7 @@ class GlooFabric:
         return found
 
     def _see_the_end(self) -> None:
-        """Say when the group is over, then let the connections go."""
+        """Wait until the fabric has quiesced and report it, then close the held connections."""
         release_s = time.monotonic() + HOLD_S
         while self._is_read() and time.monotonic() < release_s:
             time.sleep(LOOK_S)
@@ -216,14 +201,14 @@ class GlooFabric:
         if not self.is_over:
             self.is_over = True
             self.on_over()
-            self.on_over = lambda: None  # it knows this object: as garbage the device would keep its thread
+            self.on_over = lambda: None  # break the cycle, which would keep the device's thread alive
         time.sleep(max(0.0, release_s - time.monotonic()))
         with self._cutting:
             for held in self._held.values():
                 held.close()
 
     def _is_read(self) -> bool:
-        """Whether gloo has a connection open besides the duplicate that is held here."""
+        """Return whether gloo still has its own descriptor open for any held connection."""
         counts = Counter(inode for _, inode in _descriptors())
         return any(counts[inode] > 1 for inode in list(self._held))
 
@@ -239,7 +224,14 @@ _NUMBER_BYTES = 8
 
 
 class GlooAddresses:
-    """The values of `prefix` + rank, for `size` ranks. `gather(timeout_s)` brings all of them when all are there."""
+    """Fetches the addresses of all ranks of one connecting group in a single store request.
+
+    gloo requests each rank's address separately, which would keep the store busy for 20 minutes at 2,000
+    ranks. An address ends with one connection number per rank. These are normally consecutive, so only the
+    first is stored. Other values are stored unchanged.
+
+    The keys are `prefix` + rank, for `size` ranks. `gather(timeout_s)` waits for all values and returns them.
+    """
 
     def __init__(self, prefix: str, size: int, gather: Callable[[float | None], Sequence[bytes]]) -> None:
         self._ranks = {f"{prefix}{rank}": rank for rank in range(size)}
@@ -247,26 +239,26 @@ class GlooAddresses:
         self._values: Sequence[bytes] = ()
 
     def covers(self, keys: Sequence[str]) -> bool:
-        """Whether all of `keys` are such values."""
+        """Return whether all `keys` are address keys of this group."""
         return self._ranks.keys() >= set(keys)
 
     def load(self, timeout_s: float | None = None) -> None:
-        """Wait for all of them, once."""
+        """Wait for all addresses, unless they are already loaded."""
         if not self._values:
             self._values = self._gather(timeout_s)
 
     def get(self, key: str) -> bytes:
-        """What gloo wrote under `key`."""
+        """Return the value that gloo wrote under `key`."""
         self.load()
         return unfold(self._values[self._ranks[key]], len(self._ranks))
 
     def folded(self, value: bytes) -> bytes:
-        """How this rank's value is kept in the store."""
+        """Return `value` in the form in which it is stored."""
         return fold(value, len(self._ranks))
 
 
 def fold(value: bytes, size: int) -> bytes:
-    """`value` without the last `size` - 1 of its numbers, if it ends with `size` that follow each other."""
+    """Compress `value`: if it ends with `size` consecutive numbers, keep only the first of them."""
     tail_bytes = _NUMBER_BYTES * size
     if len(value) >= tail_bytes:
         numbers = array("q", value[-tail_bytes:]).tolist()
@@ -276,17 +268,17 @@ def fold(value: bytes, size: int) -> bytes:
 
 
 def unfold(kept: bytes, size: int) -> bytes:
-    """What `fold` was given."""
+    """Invert `fold`."""
     if kept[:1] == _AS_IT_IS:
         return kept[1:]
     (first,) = array("q", kept[-_NUMBER_BYTES:])
     return kept[1:-_NUMBER_BYTES] + array("q", range(first, first + size)).tobytes()
 
 
-RUNS = "pt_gloo_runloop"  # collectives
-LISTENS = "gloo_tcp_loop"  # to the connections; wakes every 10 ms to see whether it is to end
+RUNS = "pt_gloo_runloop"  # runs collectives
+LISTENS = "gloo_tcp_loop"  # polls the connections; wakes every 10 ms to check for shutdown
 TASKS = Path("/proc/self/task")
-# Who waits for the interpreter wakes every 5 ms to ask for it; who waits for work does not.
+# A thread waiting for the GIL wakes every 5 ms. A thread waiting for work does not.
 QUIET_S = 0.02
 DEADLINE_S = 5.0
 
@@ -301,14 +293,19 @@ def keep_until_exit(group: object) -> None:
 
 
 def await_rest() -> None:
-    """Return when all of them are at rest, or after DEADLINE_S."""
+    """Wait until gloo's threads are idle, for at most DEADLINE_S.
+
+    This must precede interpreter teardown. A collective completes shortly before gloo's thread releases its
+    tensors, which can require the GIL. During teardown that calls std::terminate. Destroying the group does
+    not help if a model still references it.
+    """
     deadline_s = time.monotonic() + DEADLINE_S
     while not are_at_rest() and time.monotonic() < deadline_s:
         pass
 
 
 def are_at_rest() -> bool:
-    """Whether every such thread sleeps through the next QUIET_S."""
+    """Return whether all of gloo's threads sleep through the next QUIET_S, according to /proc."""
     if not (before := _look()):
         return True
     time.sleep(QUIET_S)
@@ -316,7 +313,7 @@ def are_at_rest() -> bool:
 
 
 def _look() -> dict[str, tuple[str, str]]:
-    """Thread -> its state and, of those that run collectives, how often it has gone to sleep."""
+    """Return each gloo thread's state and, for those that run collectives, its voluntary context switches."""
     found = {}
     for task in TASKS.iterdir() if TASKS.exists() else ():
         try:
@@ -325,18 +322,20 @@ def _look() -> dict[str, tuple[str, str]]:
                 slept = status["voluntary_ctxt_switches"] if name == RUNS else ""
                 found[task.name] = status["State"][0], slept
         except (OSError, KeyError):
-            continue  # it has ended
+            continue  # the thread has exited
     return found
 
 
-# What gloo does tell comes within milliseconds, and is more exact. A gate that a dead peer has passed ends by then, too.
+# Gives gloo time to raise its own, more precise error, and lets a commit barrier that the dead peer had
+# already passed complete.
 GRACE_S = 0.3
 
 
 def watch(connections: list[socket.socket], on_end: Callable[[str], bool]) -> None:
-    """Call `on_end(host)` in a thread when the first of them has ended, again and again until it returns True.
+    """Start a thread that, after the first hangup, calls `on_end(host)` repeatedly until it returns True.
 
-    They are to be duplicates, and are closed then: gloo may close its own first, of which nobody would be told.
+    `connections` must be duplicates, since epoll would report nothing if gloo closed its own descriptor
+    first. They are closed after the hangup.
     """
     if connections:
         threading.Thread(
@@ -348,7 +347,7 @@ def _wait(connections: list[socket.socket], on_end: Callable[[str], bool]) -> No
     with select.epoll() as ends:
         hosts = {}
         for one in connections:
-            ends.register(one, select.EPOLLRDHUP)  # errors are told in any case
+            ends.register(one, select.EPOLLRDHUP)  # errors are always reported
             hosts[one.fileno()] = _peer(one)
         [(number, _)] = ends.poll(maxevents=1)
     for one in connections:
@@ -362,5 +361,5 @@ def _wait(connections: list[socket.socket], on_end: Callable[[str], bool]) -> No
 def _peer(connection: socket.socket) -> str:
     try:
         return str(connection.getpeername()[0])
-    except OSError:  # it has ended already
+    except OSError:  # already disconnected
         return "an unknown address"

@@ -1,7 +1,8 @@
-"""A step that is lost ends at the next module that the script calls, in mid-backward, or at the next collective: the rest is void.
+"""End an aborted step early: at the next module call, during backward, or at the next collective.
 
-The hook stands in the way of modules only while a step is lost: a healthy one pays nothing for it. A backward has a few
-fixed marks, since it runs in C++ and may be far from its next collective: DDP's last bucket ends with the backward itself.
+The module hook is only installed while a step is aborted, so healthy steps pay nothing for it. Backward has a
+few permanent hooks, because it runs in C++ and may be far from its next collective: DDP's last bucket only
+completes at the end of backward.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ class StepStatus(Protocol):
 
 
 def leave_lost_step(groups: StepStatus) -> None:
-    """Raise StepInterrupted when the calling thread is the script's own and computes a lost step."""
+    """Raise StepInterrupted if called on the main thread in an aborted step."""
     if groups.in_lost_step and threading.current_thread() is threading.main_thread():
-        raise StepInterrupted("the job recovers: the rest of this step is void")
+        raise StepInterrupted("the job is recovering; this step is aborted")
 
 
 def end_forwards(interruption: StepInterrupted) -> None:
-    """Call the hooks that end a forward in any case (`always_call=True`) for each module that was left by it.
+    """Run the `always_call=True` forward hooks of every module that `interruption` unwound.
 
-    PyTorch does so for an Exception, and this is none. In such a hook activation checkpointing ends what it has begun
-    (`torch.distributed._composable.checkpoint`): the next step's would be taken for that.
+    PyTorch does this only for an Exception, and StepInterrupted is a BaseException. Activation checkpointing
+    (`torch.distributed._composable.checkpoint`) cleans up in such a hook; otherwise its state would leak into
+    the next step.
     """
     left, trace = [], interruption.__traceback__
     while trace is not None:
@@ -60,9 +62,9 @@ def end_forwards(interruption: StepInterrupted) -> None:
 
 
 def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
-    """Have a backward ask, too, whenever it has the gradient of one of at most MARKS parameters, spread over all.
+    """Make backward check for an aborted step at up to MAX_BACKWARD_HOOKS evenly spaced parameters.
 
-    Not to DTensors: their layers communicate one by one.
+    DTensors are skipped, because each of their layers runs a collective anyway.
     """
 
     def arrived(_: Tensor) -> None:
@@ -77,14 +79,14 @@ def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
 
 
 class EarlyExit:
-    """Has every module ask first, while a step is lost."""
+    """Interrupts an aborted step at the next module call."""
 
     def __init__(self, groups: StepStatus) -> None:
         self._groups = groups
         self._handle: RemovableHandle | None = None
 
     def stand(self, lost: bool) -> None:
-        """Whether the step under way, if there is one, is lost. From any thread."""
+        """Install the hook if the current step is aborted, or remove it. Safe to call from any thread."""
         if lost and self._handle is None:
             self._handle = register_module_forward_pre_hook(self._before_module)
         elif not lost and self._handle is not None:

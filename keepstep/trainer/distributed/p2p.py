@@ -1,8 +1,9 @@
-"""Sends and receives of gloo, as works that can be waited for with a limit.
+"""Wrap gloo's sends and receives in works that support a timeout.
 
-gloo's own wait with a limit ends every connection of the group when it is reached, and is_completed() says nothing of
-a send or receive before somebody has waited. So a thread waits without a limit, and whoever needs the result looks at that
-thread: it is given up where gloo has forgotten the operation (`keepstep.trainer.distributed.gloo`).
+When gloo's own wait times out, it closes every connection of the group. Also, is_completed() stays false for
+a send or receive until it has been waited for. So a helper thread waits without a timeout, and the caller
+waits for that thread. The thread is abandoned if gloo never completes the operation (see
+`keepstep.trainer.distributed.gloo`).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
 
 
 class ThreadedWork:
-    """`call` in another thread, from the first wait on. One thread waits for it."""
+    """Runs `call` in a helper thread, starting at the first `wait`. Only one thread may wait for it."""
 
     __slots__ = ("_call", "_error", "_is_begun", "_is_over", "_running")
 
@@ -28,14 +29,14 @@ class ThreadedWork:
         self._running = _thread.allocate_lock()
 
     def wait(self, timeout: timedelta | None = None) -> None:
-        """Return when `call` has. Raises what it raised, or RuntimeError when `timeout` has passed."""
+        """Wait for `call` to return. Raises its exception, or RuntimeError after `timeout`."""
         if not self._is_begun:
             self._is_begun = True
             self._running.acquire()
             (_idle.pop() if _idle else _Helper()).begin(self)
         if not self._is_over:
             if not self._running.acquire(timeout=-1 if timeout is None else timeout.total_seconds()):
-                raise RuntimeError(f"not over within {timeout}")
+                raise RuntimeError(f"not completed within {timeout}")
             self._running.release()
         if self._error is not None:
             raise self._error
@@ -49,20 +50,20 @@ class ThreadedWork:
         return self._is_over and self._error is None
 
     def run(self, helper: _Helper) -> None:
-        """In the helper's thread."""
+        """Run `call`. Called on the helper's thread."""
         assert self._call is not None
         try:
             self._call()
         except Exception as error:
             self._error = error
         self._call = None  # tensors must not live longer than the operation
-        _idle.append(helper)  # first: whoever waits here may need it at once
+        _idle.append(helper)  # before waking the waiter, which may need a helper at once
         self._is_over = True
         self._running.release()
 
 
 class _Helper:
-    """A thread that is used again: under load a new one would wait for its first turn."""
+    """A reusable thread. Under load, a new thread would be slow to get scheduled."""
 
     def __init__(self) -> None:
         self._work: ThreadedWork | None = None
@@ -87,5 +88,5 @@ os.register_at_fork(after_in_child=_idle.clear)  # a child has none of these thr
 
 
 def paired(work: Any) -> ThreadedWork:
-    """A send or receive of gloo."""
+    """Wrap a gloo send or receive."""
     return ThreadedWork(lambda: work.wait(OPERATION_TIMEOUT))

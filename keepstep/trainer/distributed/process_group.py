@@ -1,9 +1,9 @@
-"""Elastic process groups: the outer group stays for ever, its inner one lives for a generation.
+"""Elastic process groups: a permanent outer group around an inner group that lasts one generation.
 
-The script, DDP, FSDP2, DeviceMesh and DTensor hold an `ElasticGroup`. While all is well it hands
-every collective to the inner group. When something failed (`Groups.poison`), the one that noticed it
-answers as if all had gone well, and the next one in the script's own thread leaves the step; elsewhere they
-all answer at once without communicating. It knows nothing of votes or state: the session decides.
+The script, DDP, FSDP2, DeviceMesh and DTensor hold an `ElasticGroup`, which forwards collectives to its inner
+group. A failure poisons all groups (`GroupRegistry.poison`). The failed collective returns placeholder
+values, and the next one on the main thread interrupts the step. Other collectives return at once without
+communicating. Voting and state are handled by the session.
 """
 
 from __future__ import annotations
@@ -57,33 +57,35 @@ _MAIN = threading.main_thread().ident
 
 
 IN_A_LOADER = (
-    "{name} in a DataLoader's worker process: it plays no rank, and no other rank would answer it. Communicate in the "
-    "training process, and hand the result to the dataset before the loader is made."
+    "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
+    "collective in the training process, and pass the result to the dataset before creating the "
+    "loader."
 )
 
 IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
-VOID = "{name}: the job is recovering from a failure; this thread's work is void."
+VOID = "{name}: the job is recovering from a failure; discard this thread's work."
 
 REFUSALS = {
     Place.AFTER_GATE: (
-        "{name} after optimizer.step() in the same block: a rank that died between the two could not be "
-        "replaced exactly. Move it before optimizer.step(), or into `with step.aside():` of the next iteration; "
-        "a second update with a forward and backward of its own needs a block of its own."
+        "{name} after optimizer.step() in the same block: a failure between the two could not be "
+        "recovered exactly. Move it before optimizer.step(), or into `with step.aside():` of the next "
+        "iteration. A second update with its own forward and backward needs its own block."
     ),
     Place.OUTSIDE: (
-        "{name} outside a step: nobody could serve it again to a replacement. Move it into `with step:` before "
-        "optimizer.step(), or into `with step.aside():` at the head of the iteration (evaluation, logging, "
-        "checkpoints; every forward of an FSDP model communicates)."
+        "{name} outside a step: it could not be retried after a failure. Move it into `with step:` "
+        "before optimizer.step(), or into `with step.aside():` at the start of the iteration "
+        "(evaluation, logging, checkpoints; every forward of an FSDP model communicates)."
     ),
     Place.LAST_WORK: (
-        "{name} in the work of run.finish(): only rank 0 does it, and no other rank would answer. What needs all ranks, as "
-        "a sharded model's full state dict does, belongs into `with step.aside():` of one more step (docs/script.md, The end)."
+        "{name} inside run.finish(): only rank 0 runs that function. Move code that needs all ranks, "
+        "such as gathering a sharded model's state dict, into `with step.aside():` of one extra step "
+        "(docs/script.md, The end)."
     ),
 }
 
 
 class ElasticGroup(dist.ProcessGroup):
-    """The group that the script holds. `ranks`: its global ranks; `key`: the same at every member."""
+    """The process group that the script holds. `ranks` are its global ranks; `key` is equal on all members."""
 
     def __init__(
         self, registry: Groups[ElasticGroup], name: str, ranks: list[int], group_rank: int, size: int
@@ -95,7 +97,7 @@ class ElasticGroup(dist.ProcessGroup):
         self.ranks = list(ranks) if ranks else list(range(size))
         self.ordinal = registry.ordinal(self.ranks)
         self.inner: dist.ProcessGroup | None = None
-        self.far_gate: FarGate | None = None  # of the inner group, where ranks are on several nodes
+        self.far_gate: FarGate | None = None  # over the inner group, if ranks span several nodes
         self.ring: GroupRing | None = None
         self.backend_options: Any = None  # the script's `pg_options`
         self.waiting = False  # the main thread is blocked on one of its operations
@@ -107,16 +109,16 @@ class ElasticGroup(dist.ProcessGroup):
 
     @property
     def short_key(self) -> str:
-        """For a store: the key names every rank, thousands of them."""
+        """A hash of `key` for use in a store, since `key` may list thousands of ranks."""
         return hashlib.sha256(self.key.encode()).hexdigest()
 
     def set_rank(self, group_rank: int, ranks: list[int]) -> None:
-        """Play another rank from now on (a hot spare's promotion)."""
+        """Change this process's rank in the group, when a hot spare is promoted."""
         self._own_rank = group_rank
         self.ranks = list(ranks)
 
     def connected(self, inner: dist.ProcessGroup, generation: int) -> None:
-        """Communicate by `inner` from now on; collectives are numbered from 1 again."""
+        """Switch to the inner group `inner`, and restart collective numbering at 1."""
         if self.ring is not None:
             label = group_label(self.ranks, self.ordinal)
             self.ring.begin(generation, self.key, label, self.size(), self.getRank())
@@ -124,18 +126,18 @@ class ElasticGroup(dist.ProcessGroup):
         self._batches.clear()
 
     def wait_for(self, work: Any) -> None:
-        """Wait for an operation of the inner group. Raises RuntimeError when it failed or never ends."""
+        """Wait for an operation of the inner group. Raises RuntimeError if it failed or can never complete."""
         self.waiting = threading.get_ident() == _MAIN
         try:
             wait_until_over(work, self.registry.fabric)
         except ForgottenError:
-            # The inner group's destructor would wait for it: it stays until the process ends.
+            # Leak the inner group: its destructor would wait for the operation forever.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))
             raise
         finally:
             self.waiting = False
 
-    # ---- what torch asks of a group -------------------------------------------------------------
+    # ---- ProcessGroup interface -----------------------------------------------------------------
 
     def getRank(self) -> int:  # noqa: N802 - torch's name
         return getattr(self, "_own_rank", -1)
@@ -151,7 +153,7 @@ class ElasticGroup(dist.ProcessGroup):
         return self._own_name
 
     def _set_group_name(self, name: str) -> None:
-        """Torch sets the name it gave us; ours came with the creation."""
+        """Do nothing: the name was already passed to the constructor."""
 
     @property
     def _device_types(self) -> list[torch.device]:
@@ -203,10 +205,12 @@ class ElasticGroup(dist.ProcessGroup):
         outputs = [list(output.view(self.size(), *tensor.shape))] if is_root else []
         return self.collective("gather", (outputs, [tensor], options), {})
 
-    # ---- one way for every collective -----------------------------------------------------------
+    # ---- collective dispatch --------------------------------------------------------------------
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Hand `name` to the inner group, or answer it alone; never raises for a lost peer in a step."""
+        """Run collective `name` on the inner group, or fake it locally. In a step, a lost peer poisons the
+        groups.
+        """
         if self._batches and (batch := self._batches.get(threading.get_ident())):
             calls, count = batch
             calls.append((name, arguments, options))
@@ -234,7 +238,7 @@ class ElasticGroup(dist.ProcessGroup):
         return GuardedWork(operation, registry.waits, result_of(arguments))
 
     def _admit(self, name: str) -> bool:
-        """Whether a collective may run although it is in no step or aside. Raises UsageError."""
+        """Return whether a collective may run outside a step or an aside. Raises UsageError."""
         registry = self.registry
         if registry.forked or registry.solo:
             return False
@@ -249,8 +253,10 @@ class ElasticGroup(dist.ProcessGroup):
         return not registry.poisoned
 
     def _in_background(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """A thread that the script started (it saves a checkpoint, say) is in no step: nothing waits for what it does,
-        and its failures are its own to handle."""
+        """Run a collective for a thread that the script started, such as an asynchronous checkpoint.
+
+        No step waits for it, and the thread must handle its own failures.
+        """
         if self.registry.forked:
             raise UsageError(IN_A_LOADER.format(name=name))
         if self.inner is None:
@@ -258,24 +264,24 @@ class ElasticGroup(dist.ProcessGroup):
         return BackgroundWork(self._begin(name, arguments, options), self, name, result_of(arguments))
 
     def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """The inner group's work, which can be waited for with a limit."""
+        """Start the operation on the inner group, and return a work that supports a timeout."""
         if CODES.get(name, 0) < FIRST_PAIRED:
             return getattr(self.inner, name)(*arguments, **options)
         if arguments[-1] == GATE_TAG:
-            raise UsageError(f"{name}: the tag {GATE_TAG} is Keepstep's own. Take a smaller one.")
+            raise UsageError(f"{name}: tag {GATE_TAG} is reserved by Keepstep. Use a smaller one.")
         work = getattr(self.inner, name)(*arguments, **options)
-        return paired(work) if isinstance(work, c10d.Work) else work  # a GPU's can be already
+        return paired(work) if isinstance(work, c10d.Work) else work  # GPU works need no wrapper
 
     def note(self, code: int, byte_count: int, peer: int = 0) -> int:
-        """A collective begins: for whoever looks at this process from outside. Returns its place in the ring."""
+        """Record the start of a collective for diagnostics, and return its flight recorder position."""
         registry, ring = self.registry, self.ring
         registry.collectives += 1
         if registry.page is not None:
-            registry.page.collectives = registry.collectives  # a hang is told from who stands outside
+            registry.page.collectives = registry.collectives  # shows which rank is missing in a hang
         return 0 if ring is None else ring.enter(code, byte_count, peer)
 
     def refused(self, name: str, arguments: tuple[Any, ...], place: int, error: Exception) -> DoneWork:
-        """The inner group did not even begin with a collective."""
+        """Handle a collective that the inner group failed to start."""
         self.noted_failure(place)
         self.collective_failed(name, arguments, error)
         return DoneWork(result_of(arguments))
@@ -294,19 +300,20 @@ class ElasticGroup(dist.ProcessGroup):
             self._answer_poisoned(name, arguments)
             return DoneWork(result_of(arguments))
         if registry.place is Place.LAST_WORK and self.size() == 1:
-            fake_collectives.answer(name, 1, 0, arguments)  # nobody else is asked
+            fake_collectives.answer(name, 1, 0, arguments)  # no other rank is involved
             return DoneWork(result_of(arguments))
         if registry.place in REFUSALS:
             raise UsageError(REFUSALS[registry.place].format(name=name))
         raise UsageError(
-            f"{name}: the group of ranks {self.ranks} is not connected. If the script has destroyed it: call "
-            "dist.destroy_process_group() after the loop only."
+            f"{name}: the group of ranks {self.ranks} is not connected. If the script destroyed it, "
+            "call dist.destroy_process_group() only after the loop."
         )
 
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None:
-        """A collective failed: poison, tell the session, and answer as if every peer were a clone.
+        """Poison the groups, notify the session and fill the outputs with placeholder values.
 
-        Observing, the error goes on to the script. So does an error in the arguments, which no recovery would fix.
+        The error is raised instead if the job is only observed, or if the arguments were invalid, which no
+        recovery would fix.
         """
         if error_classifier.is_invalid_argument(error) and not self.registry.poisoned:
             raise error
@@ -321,23 +328,24 @@ class ElasticGroup(dist.ProcessGroup):
         if _is_background_thread():
             raise ConnectionError(VOID.format(name=name))
         if registry.place is Place.SETUP:
-            registry.on_stranded()  # a setup is never repaired: every rank starts again
+            registry.on_stranded()  # setup is never recovered: all ranks restart
         if registry.place is not Place.STEP and registry.place is not Place.AFTER_GATE:
             raise StepInterrupted(f"{name} in {registry.place.value} while the job recovers")
         if registry.swallowed > MAX_SWALLOWED:
             raise StepInterrupted(
-                f"{MAX_SWALLOWED} collectives in one poisoned step: it waits for a reduced flag"
+                f"{MAX_SWALLOWED} collectives in one poisoned step: the script is probably looping on "
+                "a reduced flag"
             )
         if arguments:  # released once a stream has waited for the result
             fake_collectives.answer(name, self.size(), self.getRank(), arguments)
 
     def noted_failure(self, place: int) -> None:
-        """The collective with this place in the ring has failed."""
+        """Mark the collective at this flight recorder position as failed."""
         if self.ring is not None:
             self.ring.failed(place)
 
     def keep_in_journal(self, told: Told, name: str, arguments: tuple[Any, ...]) -> None:
-        """Note what a finished collective brought, for whoever takes this rank later."""
+        """Save a completed collective's outputs in the replay log, for a later replacement of this rank."""
         if self.registry.journal is not None:
             self.registry.journal.keep(told, name, outputs_of(name, arguments))
 
@@ -348,7 +356,7 @@ def _first_line(error: Exception) -> str:
 
 
 def byte_count(arguments: tuple[Any, ...]) -> int:
-    """Bytes of the first tensor: what the ring keeps of a collective's shape."""
+    """Return the size of the first tensor in bytes, for the flight recorder."""
     first = arguments[0] if arguments else None
     while type(first) is list and first:
         first = first[0]
@@ -359,13 +367,13 @@ def byte_count(arguments: tuple[Any, ...]) -> int:
 
 
 def _peer(arguments: tuple[Any, ...]) -> int:
-    """The other rank, within the group, of a send or receive; -1: any."""
+    """Return the group rank of the peer of a send or receive, or -1 for any."""
     other = arguments[1] if len(arguments) > 1 else -1
     return other if isinstance(other, int) and 0 <= other < 1 << 20 else -1
 
 
 def _is_background_thread() -> bool:
-    """True in a thread that the script started itself (autograd's own threads are unknown to Python)."""
+    """Return whether the script started this thread. Autograd's threads are dummy threads to Python."""
     thread = threading.current_thread()
     return thread is not threading.main_thread() and not isinstance(thread, threading._DummyThread)
 
@@ -409,7 +417,10 @@ def register(registry: Groups[ElasticGroup], *, devices: list[str]) -> None:
 
 
 def _make_every_group_elastic() -> None:
-    """A group that names its backend would be torch's own: nobody could connect it anew, and its members never meet."""
+    """Patch `new_group` to ignore an explicit backend.
+
+    Such a group would be a plain PyTorch group, whose members could neither rendezvous nor reconnect.
+    """
     original = c10d._new_group_with_tag
     if hasattr(original, "__wrapped__"):
         return
@@ -422,8 +433,8 @@ def _make_every_group_elastic() -> None:
         if dist.get_backend() == BACKEND_NAME:
             if strange := named - _BACKENDS:
                 raise UsageError(
-                    f"dist.new_group(backend={backend!r}): Keepstep cannot connect {strange.pop()} anew after a failure. "
-                    "Leave the backend out."
+                    f"dist.new_group(backend={backend!r}): Keepstep cannot reconnect {strange.pop()} "
+                    "after a failure. Omit the backend argument."
                 )
             backend = None
             if timeout is not None and isinstance(getattr(dist.group.WORLD, "inner", None), NcclGroup):

@@ -1,7 +1,7 @@
-"""All elastic groups of one process: whether they may communicate now, and what they have under way.
+"""The registry of a process's elastic groups and their pending collectives.
 
-Where the user's thread stands decides what a collective may do; the first failure poisons all groups at
-once. What a poisoned group answers is `keepstep.trainer.distributed.process_group`'s business.
+The training thread's location determines whether a collective is allowed. The first failure poisons all
+groups at once. `keepstep.trainer.distributed.process_group` defines how a poisoned group behaves.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Place(enum.StrEnum):
-    """Where the user's thread is: what a collective may do depends on it."""
+    """The training thread's location in the script, which determines whether collectives are allowed."""
 
     SETUP = "setup"
     STEP = "step"
@@ -51,7 +51,9 @@ def reject(reason: str) -> None:
 
 
 def _leave_to_the_parent() -> None:
-    """A forked process (a loader's worker) inherits the groups, but neither their threads nor the rank."""
+    """Disable the groups in a forked child (a DataLoader worker), which has neither their threads nor the
+    rank.
+    """
     for registry in list(_registries):
         registry.forked, registry.open = True, False
 
@@ -72,7 +74,7 @@ Group = TypeVar("Group", bound=Member)
 
 
 class Groups(Generic[Group]):
-    """All elastic groups of this process, and whether they may communicate at this moment."""
+    """All elastic groups of this process, and whether they may currently communicate."""
 
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
@@ -81,11 +83,11 @@ class Groups(Generic[Group]):
         self.solo = False
         self.poisoned = False
         self.observing = (
-            False  # mode observe, or protection off: a failure is the script's to see, as without Keepstep
+            False  # observe mode, or protection off: failures reach the script, as without Keepstep
         )
         self.failed = ""  # what failed since the last commit, when observing
         self.forked = False  # this is a child of the training process
-        self.open = False  # the fast path: live, healthy, and in a place where collectives may be
+        self.open = False  # the fast path: live, healthy, and collectives are allowed here
         self.collectives = self.swallowed = 0
         self.waits = Waits()
         self.outstanding: deque[Operation] = deque()
@@ -105,7 +107,7 @@ class Groups(Generic[Group]):
 
     @property
     def in_lost_step(self) -> bool:
-        """Whether the user's thread is in a block before its gate, and what it computes there is void."""
+        """Whether the training thread is in an aborted block, before its commit barrier."""
         return self.poisoned and not self.solo and self.place is Place.STEP
 
     @property
@@ -120,7 +122,7 @@ class Groups(Generic[Group]):
     def settle(
         self, *, place: Place | None = None, solo: bool | None = None, poisoned: bool | None = None
     ) -> None:
-        """Change the circumstances; recomputes the fast path."""
+        """Update the given fields and recompute the fast-path flag."""
         if place is not None:
             self.place = place
         if solo is not None:
@@ -133,7 +135,7 @@ class Groups(Generic[Group]):
         self.open = not self.solo and not self.poisoned and self.place in ALLOWED
 
     def poison(self, reason: str, *, complain: bool = True) -> None:
-        """From now on collectives answer without communicating. Tells the session the first time."""
+        """Make collectives return without communicating. Notifies the session the first time."""
         if self.observing and complain:
             if not self.failed:
                 self.failed = reason
@@ -145,11 +147,11 @@ class Groups(Generic[Group]):
             self.on_failure(reason)
 
     def add(self, group: Group) -> None:
-        """A script made a group: connect it now (building a model communicates)."""
+        """Register a new group and connect it at once, because building a model runs collectives."""
         if self.place not in (Place.SETUP, Place.AFTER_BREAK, Place.CLOSING):
             # Only rank 0 runs the work of run.finish(), so a group made there could never connect.
             unsupported = reject if self.place is Place.LAST_WORK else self.on_unsupported
-            unsupported("dist.new_group() after the first step: make every group before run.steps().")
+            unsupported("dist.new_group() after the first step: create all groups before run.steps().")
         self.members.append(group)
         if self.ring is not None:
             group.ring = self.ring.add_group()
@@ -157,11 +159,11 @@ class Groups(Generic[Group]):
             self.connect_new(group)
 
     def ordinal(self, ranks: list[int]) -> int:
-        """How many groups of exactly these ranks exist already: part of a group's key."""
+        """Return the number of existing groups with exactly these ranks. It is part of a group's key."""
         return sum(1 for group in self.members if group.ranks == ranks)
 
     def track(self, operation: Operation) -> None:
-        """Remember a running collective; forget those that ended well."""
+        """Add a running collective, and drop completed ones after checking them for failure."""
         queue = self.outstanding
         while queue and queue[0].is_completed():
             failure = queue.popleft().failure()
@@ -170,7 +172,7 @@ class Groups(Generic[Group]):
         queue.append(operation)
 
     def finish_outstanding(self) -> bool:
-        """Wait for every running collective; True when all of them succeeded and nothing is poisoned."""
+        """Wait for all running collectives. Return False if the groups are poisoned."""
         if self.outstanding:
             began_ns = time.monotonic_ns()
             while self.outstanding:
@@ -179,7 +181,9 @@ class Groups(Generic[Group]):
         return not self.poisoned
 
     def find_failure(self) -> str | None:
-        """Why a collective of this step failed, if one did (DDP raises before we are asked)."""
+        """Return the error of a failed collective in this step, if any. DDP may raise before Keepstep sees
+        it.
+        """
         for work in self.outstanding:
             failure = work.failure()
             if failure is not None:
@@ -187,12 +191,12 @@ class Groups(Generic[Group]):
         return None
 
     def drain(self) -> None:
-        """After a cut: until no old collective can write into a reused buffer."""
+        """After an abort, wait until no old collective can write to a reused buffer."""
         while self.outstanding:
             self.outstanding.popleft().drain()
 
     def follow(self, fabric: GlooFabric) -> None:
-        """The inner groups are made by `fabric` from now on; when it is over, nobody waits for them."""
+        """Switch to `fabric` for inner groups, and release their waiters once it has quiesced."""
         if self.fabric is not None:
             self.fabric.is_left = True
         self.fabric = fabric
@@ -200,22 +204,26 @@ class Groups(Generic[Group]):
         fabric.on_hangup = self._miss
 
     def _miss(self, host: str) -> bool:
-        """A peer is gone. Whoever is in a collective may wait for ever; elsewhere its end need not be a failure."""
+        """Handle a peer's hangup, and return False to be called again later.
+
+        A collective could block forever, so the groups are poisoned where one may run. Elsewhere a peer's
+        exit need not be a failure.
+        """
         place = self.place
         if place is Place.SETUP and all(one.is_completed() for one in self.outstanding.copy()):
-            return False  # a script with its own loop ends in this place, one rank after another
+            return False  # a script with its own loop exits here, one rank at a time
         if place in ALLOWED and place is not Place.CLOSING:
-            self.poison(f"the connection to a rank at {host} has ended")
+            self.poison(f"lost the connection to a rank at {host}")
         return place in ALLOWED
 
     def _free(self, fabric: GlooFabric) -> None:
         waiting = self.outstanding.copy()
-        if self.fabric is fabric:  # else these belong to a newer one
+        if self.fabric is fabric:  # otherwise they belong to a newer fabric
             for work in waiting:
                 work.free()
 
     def detach(self) -> None:
-        """Drop every inner group. Cut and drained first, its destructor takes no time."""
+        """Drop all inner groups. Abort and drain them first, so that their destructors do not block."""
         for group in self.members:
             group.inner = group.far_gate = None
 

@@ -1,11 +1,11 @@
-"""What ranks tell each other while setting up and is no tensor state, kept to be told again.
+"""The replay log: results of setup collectives, replayed to a replacement while it warms up alone.
 
-A run id by broadcast_object_list, a pipeline's shapes, the mean of all ranks' samples: a replacement, which
-rehearses alone, could not guess them. Every rank keeps what its setup's collectives brought; whoever takes that
-rank gets it replayed in the same order. Large float tensors are state: the transfer brings them, or it is said.
+A replacement could not otherwise know a run id from broadcast_object_list, a pipeline's shapes or a dataset
+mean. Each rank logs the outputs of its setup collectives, and its replacement gets them in the same order.
+Large float tensors are treated as state: the state transfer restores them, or a warning is logged.
 
-Of the first steps it keeps what one other rank told: a pipeline's stages tell each other their shapes in there,
-rank 0 an object of its own. What all ranks reduce or gather, a rehearsal answers well enough by itself.
+In the first steps, only data from a single other rank is logged, such as the shapes that pipeline stages
+exchange, or an object from rank 0. Faked reductions and gathers are good enough for a warm-up.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ from keepstep.trainer.state import serialization
 from keepstep.trainer.state.tensors import storage_key
 
 MAX_FLOATS_BYTES = 64 << 10  # of one tensor; a larger one is state
-MAX_ALL_FLOATS_BYTES = (
-    4 << 20
-)  # together, the smallest first: biases that the script broadcasts are state, too
+MAX_ALL_FLOATS_BYTES = 4 << 20  # in total, smallest first: biases that the script broadcasts are state too
 MAX_PLAIN_BYTES = 128 << 20
 MAX_JOURNAL_BYTES = 8 << 20  # compressed: it must fit, as base64, into one message
 _RECEIVES = frozenset({"recv", "recv_anysource"})
 _TOLD_TO_ALL = frozenset({"broadcast", "scatter"})
 _TELL_OBJECTS, MOST_FRAMES = frozenset({"broadcast_object_list", "scatter_object_list"}), 20
-_OF_OBJECTS = frozenset({torch.uint8, torch.int64})  # DDP sends the order of its buckets round as int32
+_OF_OBJECTS = frozenset({torch.uint8, torch.int64})  # DDP broadcasts its bucket order as int32
 _IN_STEPS = "in steps: "
 
 TOO_LARGE = (
-    "what the ranks told each other ahead of run.steps() (objects, whole numbers) has {found:.0f} MiB{packed}, and a "
-    "replacement can be told {limit} MiB: let every rank read or compute for itself what is large."
+    "the objects and integers that the ranks exchanged before run.steps() take {found:.0f} "
+    "MiB{packed}, but the replay log holds at most {limit} MiB. Let every rank read or compute large "
+    "data itself."
 )
 NOT_KEPT = (
-    "a tensor of {size} bytes that the ranks told each other ahead of run.steps() ({name}) is not protected: a "
-    "replacement will not have it. Make it a buffer of the protected model, or let every rank compute it for itself."
+    "a tensor of {size} bytes that the ranks exchanged before run.steps() ({name}) is not protected, "
+    "so a replacement will not have it. Make it a buffer of the protected model, or let every rank "
+    "compute it itself."
 )
 
-Told = list[torch.Tensor]  # what one collective brought; an empty tensor where that is left out
+Told = list[torch.Tensor]  # the outputs of one collective; an omitted output is an empty tensor
 
 
 def _is_float(tensor: torch.Tensor) -> bool:
@@ -55,7 +55,9 @@ def _is_float(tensor: torch.Tensor) -> bool:
 
 
 def _tells_objects() -> bool:
-    """Whether the script told an object with this: BatchNorm's counters are whole numbers as well."""
+    """Return whether the caller is an object collective. Dtypes cannot tell: BatchNorm's counters are
+    integers too.
+    """
     frame = inspect.currentframe()
     for _ in range(MOST_FRAMES):
         if frame is None:
@@ -67,7 +69,7 @@ def _tells_objects() -> bool:
 
 
 def outputs_of(name: str, arguments: Sequence[Any]) -> list[torch.Tensor]:
-    """The tensors that collective `name` writes, flat, in the order of its arguments."""
+    """Return the tensors that collective `name` writes, flattened in argument order."""
     if not arguments or name in ("send", "barrier"):
         return []
     first = arguments[0]
@@ -80,10 +82,10 @@ def outputs_of(name: str, arguments: Sequence[Any]) -> list[torch.Tensor]:
 
 
 def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    """A collective's arguments, with its large outputs replaced by new tensors on the same memory.
+    """Return a collective's arguments, with its large outputs replaced by new tensors on the same memory.
 
-    `Journal.end_setup` warns about outputs that are still alive. A backend's thread drops its references some
-    time after the collective has completed, so it must not hold the tensor objects that the journal watches.
+    `ReplayLog.end_setup` warns about outputs that are still alive. A backend's thread drops its references
+    some time after the collective has completed, so it must not hold the tensor objects that the log watches.
     """
     return (_aliased(arguments[0]), *arguments[1:]) if arguments else arguments
 
@@ -97,21 +99,23 @@ def _aliased(value: Any) -> Any:
 
 
 class Journal:
-    """Keeps (live setup) or replays (rehearsal) what was told, by group and collective."""
+    """Collective outputs by group and operation: recorded on a live rank, and replayed in a warm-up."""
 
     def __init__(self) -> None:
         self._entries: dict[str, deque[Told]] = {}
-        self._bytes = 0  # but for floats
+        self._bytes = 0  # excluding floats
         self._large: list[tuple[weakref.ref[torch.Tensor], str]] = []
         self.replayed: deque[Told] = deque(maxlen=2)
-        self.groups: list[str] = []  # keys of the rank's groups, in the order of their making
-        self.parameters = ""  # identity of their names
+        self.groups: list[str] = []  # keys of the rank's groups, in creation order
+        self.parameters = ""  # digest of the parameter names
         self.setup_over = False
-        self.whole = False  # the first steps are in it, too
-        self.fetch_whole: Callable[[], Journal] | None = None  # waits until the rank has made them
+        self.whole = False  # whether the log includes the first steps
+        self.fetch_whole: Callable[[], Journal] | None = None  # blocks until the rank has run those steps
 
     def _is_told_again(self, name: str, outputs: Sequence[torch.Tensor]) -> bool:
-        """The same for who keeps and for who replays, or one would be told what belongs to another collective."""
+        """Return whether the collective is logged. Recording and replay must agree, or entries would be
+        misaligned.
+        """
         if not self.setup_over:
             return bool(outputs)
         if name in _TOLD_TO_ALL:
@@ -124,7 +128,9 @@ class Journal:
     # ---- a live rank ----------------------------------------------------------------------------
 
     def begin(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> Told | None:
-        """The place of a collective that begins, for `keep`: asynchronous ones may end in another order."""
+        """Reserve an entry for `keep` when a collective starts, since asynchronous ones may complete out of
+        order.
+        """
         if not self._is_told_again(name, outputs):
             return None
         told: Told = []
@@ -132,7 +138,7 @@ class Journal:
         return told
 
     def keep(self, told: Told, name: str, outputs: Sequence[torch.Tensor]) -> None:
-        """Note what a finished collective brought."""
+        """Store the outputs of a completed collective in its entry."""
         for tensor in outputs:
             size = tensor.numel() * tensor.element_size()
             if _is_float(tensor):
@@ -145,7 +151,10 @@ class Journal:
             told.append(torch.empty(0) if left_out else tensor.detach().cpu().clone())
 
     def end_setup(self, state: Container[Any]) -> list[str]:
-        """The first step comes next. `state`: storage keys of all that is protected. Returns what a replacement will lack."""
+        """End the setup phase, and return a warning for each tensor that a replacement will lack.
+
+        `state` holds the storage keys of all protected tensors.
+        """
         self.setup_over = True
         every = (told for kept in self._entries.values() for told in kept)
         floats = [(one.nbytes, told, at) for told in every for at, one in enumerate(told) if _is_float(one)]
@@ -163,7 +172,7 @@ class Journal:
         ]
 
     def to_bytes(self) -> bytes:
-        """The journal as it is handed to the agent. Raises UsageError when it is too large to be told."""
+        """Serialize the log for the agent. Raises UsageError if it is too large."""
         limit = MAX_JOURNAL_BYTES >> 20
         if self._bytes > MAX_PLAIN_BYTES:
             raise UsageError(TOO_LARGE.format(found=self._bytes / (1 << 20), packed="", limit=limit))
@@ -180,13 +189,13 @@ class Journal:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Journal:
-        """The inverse of `to_bytes`. Raises WireError."""
+        """Deserialize the result of `to_bytes`. Raises WireError."""
         journal = cls()
         reader = zlib.decompressobj()
         try:
             plain = reader.decompress(data, 2 * MAX_PLAIN_BYTES)
         except zlib.error as error:
-            raise WireError(f"a journal cannot be unpacked: {error}") from None
+            raise WireError(f"cannot decompress the replay log: {error}") from None
         content = serialization.from_bytes(plain)
         journal.groups, journal.parameters = content["groups"], content["parameters"]
         journal.whole = content["whole"]
@@ -194,9 +203,10 @@ class Journal:
         return journal
 
     def replay(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> bool:
-        """Write what this collective brought into its outputs; False when some of them are still to be answered.
+        """Fill `outputs` from the log. Return False if the caller must fake them instead.
 
-        Of the first steps all is told in a circle: whoever follows a living rank rehearses more of them.
+        Entries from the first steps are replayed cyclically, because a migration target warms up for more
+        steps.
         """
         if not self._is_told_again(name, outputs):
             return False
@@ -219,8 +229,11 @@ class Journal:
 
 
 def let_the_speaker_hear(journal_of_setup: Callable[[], Journal | None]) -> None:
-    """Let `dist.broadcast_object_list` give what was told to the rank that told it, too: its replacement may have drawn another
-    seed, and the others know the first. `journal_of_setup`: what is replayed at the moment, if anything is."""
+    """Patch `dist.broadcast_object_list` to replay the logged objects on the source rank too.
+
+    Its replacement may have drawn a different seed, while the other ranks still use the original. `setup_log`
+    returns the log being replayed, or None.
+    """
     original = c10d.broadcast_object_list
     if getattr(original, "_keepstep", False):
         return

@@ -1,7 +1,7 @@
-"""The store of a generation, as torch sees it: a `dist.Store` over an authenticated connection to an agent.
+"""A `dist.Store` for one generation, backed by an authenticated connection to an agent.
 
-Which agent, this node's own or another's, is the dialler's affair. One client per generation and connection, so that cutting it (a newer generation came) frees
-whoever waits in it. It knows nothing of generations: the caller prefixes the keys.
+The dial function selects the local or a remote agent. Each generation has its own client and connection, so
+aborting it for a newer generation unblocks all waiters. The caller supplies the generation's key prefix.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ DEFAULT_TIMEOUT_S = 60.0
 
 
 class StoreCut(ProtectionError):  # noqa: N818 - reads better at the call sites
-    """The store was cut on purpose, or its agent is gone."""
+    """The store was aborted, or its agent is unreachable."""
 
 
 class AgentStore(dist.Store):
-    """Keys and values held by an agent. Raises StoreCut once `cut()` or broken, TimeoutError when late.
+    """A key-value store on an agent. Raises `StoreAborted` after `cut()` or a disconnect, and TimeoutError.
 
-    Nothing is connected before `connect`, so that whoever may have to cut it can know it first.
+    Connecting is a separate step, so that another thread can get a reference first and abort the attempt.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -43,10 +43,10 @@ class AgentStore(dist.Store):
         self._cut = False
         self._shown = threading.Lock()  # guards which socket a cut shuts down
         self._socket: socket.socket | None = None
-        self._addresses: GlooAddresses | None = None  # of the gloo group that connects now
+        self._addresses: GlooAddresses | None = None  # of the gloo group that is connecting
 
     def connect(self, dial: Callable[[Callable[[socket.socket], None]], socket.socket]) -> None:
-        """Connect by `dial`, which tells of its socket before it blocks. Raises StoreCut."""
+        """Connect using `dial`, which registers its socket before blocking. Raises `StoreAborted`."""
         with self._lock:
             try:
                 dial(self._own)
@@ -57,11 +57,11 @@ class AgentStore(dist.Store):
     def _own(self, sock: socket.socket) -> None:
         with self._shown:
             if self._cut:
-                raise StoreCut("the store of this generation is cut")
+                raise StoreCut("the store of this generation was aborted")
             self._socket = sock
 
     def cut(self) -> None:
-        """Free everybody who waits in this store, or for its connection; it never works again."""
+        """Abort the store permanently, and unblock all threads that wait for a request or the connection."""
         with self._shown:
             self._cut = True
             if self._socket is not None:
@@ -71,7 +71,7 @@ class AgentStore(dist.Store):
                     pass
 
     def close(self) -> None:
-        """Cut the connection and give back its descriptor."""
+        """Abort the connection and close its descriptor."""
         self.cut()
         with self._lock:
             if self._socket is not None:
@@ -99,7 +99,7 @@ class AgentStore(dist.Store):
         )
         with self._lock:
             if self._cut or self._socket is None:
-                raise StoreCut("the store of this generation is cut")
+                raise StoreCut("the store of this generation was aborted")
             try:
                 self._socket.settimeout(limit_s + 10.0)
                 framing.send_frame(self._socket, codec.encode(request))
@@ -112,15 +112,15 @@ class AgentStore(dist.Store):
                 raise StoreCut("the store's connection was closed")
             reply = codec.decode(frame)
         if not isinstance(reply, StoreReply) or reply.request != request.request:
-            raise StoreCut(f"the store answered out of turn: {type(reply).__name__}")
+            raise StoreCut(f"unexpected reply from the store: {type(reply).__name__}")
         if not reply.ok:
             if reply.detail == "timeout":
                 missing = f"{keys[0]}{reply.number}" if op == "gather" else ", ".join(keys)
-                raise TimeoutError(f"{op} {missing}: not there after {limit_s:.1f} s")
+                raise TimeoutError(f"{op} {missing}: timed out after {limit_s:.1f} s")
             raise StoreCut(f"{op} {', '.join(keys)}: {reply.detail}")
         return reply
 
-    # ---- the names that torch calls -------------------------------------------------------------
+    # ---- dist.Store interface -------------------------------------------------------------------
 
     def set(self, key: str, value: bytes | str) -> None:
         plain = value.encode() if isinstance(value, str) else bytes(value)
@@ -160,17 +160,17 @@ class AgentStore(dist.Store):
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout_s = timeout.total_seconds()
 
-    # ---- what every member writes, and every member reads ---------------------------------------
+    # ---- extensions -----------------------------------------------------------------------------
 
     def gather(self, prefix: str, count: int, timeout_s: float | None = None) -> tuple[bytes, ...]:
-        """The values of `prefix` + 0, 1, ... `count` - 1, when all are there: one request. They are written once."""
+        """Wait for the write-once keys `prefix` + 0 to `count` - 1, and return their values in one request."""
         reply = self._ask("gather", [prefix], amount=count, timeout_s=timeout_s)
         return unpack_parts(reply.values[0])
 
     @contextlib.contextmanager
     def connecting(self, name: str, size: int) -> Iterator[dist.Store]:
-        """The store by which one gloo group of `size` ranks connects, while it does."""
-        prefix = f"{name}/0/"  # gloo writes under the number of its device: there is one
+        """Yield the store for connecting one gloo group of `size` ranks."""
+        prefix = f"{name}/0/"  # gloo prefixes its keys with the device index; there is one device
         self._addresses = GlooAddresses(prefix, size, lambda limit_s: self.gather(prefix, size, limit_s))
         try:
             yield dist.PrefixStore(name, self)
@@ -178,5 +178,5 @@ class AgentStore(dist.Store):
             self._addresses = None
 
     def get_within(self, key: str, timeout_s: float) -> bytes:
-        """The value of `key`, waited for at most `timeout_s` seconds (TimeoutError)."""
+        """Return the value of `key`. Raises TimeoutError if it is not set within `timeout_s` seconds."""
         return self._ask("get", [key], timeout_s=timeout_s).values[0]

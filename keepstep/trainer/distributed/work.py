@@ -1,7 +1,8 @@
-"""Handles of collectives: the guarded one, whose failure poisons instead of raising, and the done one.
+"""Work handles for collectives. In a step, a failure poisons the groups instead of raising.
 
-gloo forgets who waits for a message that was half-way when its connection ended (`keepstep.trainer.distributed.gloo`). So nobody
-waits for gloo alone: `wait_until_over` looks up now and then, and who waits in C++ is freed by `GuardedWork.free`.
+gloo never completes an operation whose connection ended in the middle of a message (see
+`keepstep.trainer.distributed.gloo`). So `wait_until_over` polls, and `Operation.free` releases waiters in
+C++.
 """
 
 from __future__ import annotations
@@ -23,29 +24,29 @@ if TYPE_CHECKING:
     from keepstep.wire.flight_recorder import GroupRing
 
 _Work = dist.distributed_c10d.Work
-LOOK_UP, LOOK_UP_OFTEN = timedelta(seconds=0.05), timedelta(seconds=0.005)  # often: once its group is cut
+LOOK_UP, LOOK_UP_OFTEN = timedelta(seconds=0.05), timedelta(seconds=0.005)  # the faster one after an abort
 
 
 class ForgottenError(RuntimeError):
-    """An operation whose connection ended in the middle of a message: gloo will never say so."""
+    """An operation that gloo will never complete, because its connection ended in the middle of a message."""
 
 
 def wait_until_over(work: Any, fabric: GlooFabric | None) -> None:
-    """Wait for an operation of a group of `fabric`. Raises what it raised, or ForgottenError when it never ends."""
+    """Wait for an operation on `fabric`. Raises its error, or `AbandonedError` if it can never complete."""
     while True:
         try:
             work.wait(LOOK_UP if fabric is None or not fabric.is_cut else LOOK_UP_OFTEN)
             return
         except RuntimeError:
             if work.is_completed():
-                work.wait()  # raises what really happened; or it has ended well just now
+                work.wait()  # raises the real error, unless it has just succeeded
                 return
             if fabric is not None and fabric.is_over:
                 raise ForgottenError("its connection ended in the middle of a message") from None
 
 
 def result_of(arguments: tuple[Any, ...]) -> Any:
-    """What the future of a collective holds: its outputs as a list, which DDP's reducer expects."""
+    """Return the value for a collective's future: its outputs as a list, which DDP's reducer expects."""
     if not arguments:
         return []
     return [arguments[0]] if isinstance(arguments[0], torch.Tensor) else arguments[0]
@@ -58,7 +59,7 @@ def _flattened(result: Any) -> list[torch.Tensor]:
 
 
 def _completed_future(result: Any) -> torch.futures.Future[Any]:
-    """A future of `result`. Waiting for it orders CUDA streams after the current one."""
+    """Return a completed future of `result`. Waiting for it orders CUDA streams after the current one."""
     tensors = _flattened(result)
     devices: list[Any] = list({tensor.device for tensor in tensors if tensor.is_cuda})
     future: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
@@ -67,20 +68,20 @@ def _completed_future(result: Any) -> torch.futures.Future[Any]:
 
 
 class Waits:
-    """How long the user's thread has waited for other ranks since it was last asked.
+    """Measures how long the training thread waits for other ranks.
 
-    DDP waits in C++, where no Python runs. It does so after its last bucket: so from the newest bucket that was
-    handed to it up to the next wait that is seen, all time counts as waiting.
+    DDP waits in C++ after its last bucket, where no Python runs. So all time from the latest bucket to the
+    end of the next observed wait counts as waiting.
     """
 
     __slots__ = ("handed_ns", "spent_ns")
 
     def __init__(self) -> None:
         self.spent_ns = 0
-        self.handed_ns = 0  # when C++ got the newest bucket; 0: a wait was seen since
+        self.handed_ns = 0  # when the latest bucket was handed to C++; 0 after an observed wait
 
     def end(self, began_ns: int) -> None:
-        """A wait is over that began at `began_ns`, on CLOCK_MONOTONIC."""
+        """Record the end of a wait that began at `began_ns` on CLOCK_MONOTONIC."""
         self.spent_ns += time.monotonic_ns() - (self.handed_ns or began_ns)
         self.handed_ns = 0
 
@@ -89,7 +90,7 @@ class Waits:
         wait()
 
     def take(self, spent_ns: int) -> int:
-        """How much of the last `spent_ns` was not waiting, in ns; the count begins anew."""
+        """Return the part of `spent_ns` not spent waiting, and reset the counter."""
         waited_ns, self.spent_ns = self.spent_ns, 0
         return max(0, spent_ns - waited_ns)
 
@@ -124,7 +125,7 @@ class OperationOwner(Protocol):
 
 
 class DoneWork(_Work):
-    """A collective that was answered on the spot (rehearsal, or a poisoned step)."""
+    """A collective that was faked locally, in a warm-up or a poisoned step."""
 
     def __init__(self, result: Any) -> None:
         super().__init__()
@@ -148,9 +149,9 @@ class DoneWork(_Work):
 
 
 class Operation:
-    """A running collective of an inner group, as the registry of all groups keeps it until it is over.
+    """A running collective of an inner group, tracked by the registry until it completes.
 
-    `lent`: its future is in C++'s hands, where whoever waits for it hears nothing from us but its end.
+    `awaited_in_cpp` means that C++ code holds its future, and only completing that future can unblock it.
     """
 
     __slots__ = ("_arguments", "_group", "_name", "_place", "_told", "lent", "work")
@@ -166,22 +167,22 @@ class Operation:
         told: Told | None = None,
         lent: bool = False,
     ) -> None:
-        self.work = work  # None: it is over
+        self.work = work  # None once it has completed
         self._group = group
         self._name = name
         self._arguments = arguments
-        self._place = place  # in the group's ring
-        self._told = told  # its place in the journal
+        self._place = place  # in the group's flight recorder
+        self._told = told  # its entry in the replay log
         self.lent = lent
 
     def wait(self) -> None:
-        """Wait for its end. Never raises in a step: a failure poisons."""
+        """Wait for completion. In a step, a failure poisons the groups instead of raising."""
         work, group = self.work, self._group
         if work is None:
             return
         try:
             if work.is_completed():
-                work.wait()  # raises what went wrong
+                work.wait()  # raises if it failed
             else:
                 group.wait_for(work)
         except Exception as error:
@@ -197,7 +198,9 @@ class Operation:
         self._forget()
 
     def wait_for_result(self) -> None:
-        """The script's wait. In a step, a GPU operation only blocks the stream: the commit barrier checks it."""
+        """Wait on behalf of the script. In a step, a GPU operation only blocks the stream: the barrier checks
+        it.
+        """
         work, registry = self.work, self._group.registry
         if not isinstance(work, DeviceWork):
             self.wait()
@@ -212,7 +215,7 @@ class Operation:
             leave_lost_step(registry)
 
     def future(self) -> Any:
-        """The inner group's future, or None if the caller must wait instead."""
+        """Return the inner group's future, or None if the caller must wait instead."""
         work = self.work
         if isinstance(work, DeviceWork):
             # NCCL's future completes at the launch, and no commit barrier checks an aside's results.
@@ -228,16 +231,16 @@ class Operation:
             ring.ended(self._place)
 
     def _forget(self) -> None:
-        # Tensors must not live longer than the collective: FSDP counts on their memory.
+        # Tensors must not outlive the collective: FSDP relies on their memory being freed.
         self.work = None
         self._arguments = ()
 
     def is_completed(self) -> bool:
-        """Whether it has ended, well or not."""
+        """Return whether it has succeeded or failed."""
         return self.work is None or bool(self.work.is_completed())
 
     def failure(self) -> str | None:
-        """Why it failed, when it has ended in failure; None while it runs or when it succeeded."""
+        """Return the error message if it has failed, or None if it is running or has succeeded."""
         work = self.work
         if work is None or not work.is_completed():
             return None
@@ -250,7 +253,7 @@ class Operation:
         return None
 
     def drain(self) -> None:
-        """Wait for the end of a cut collective, whatever it is."""
+        """Wait for an aborted collective to end, ignoring errors."""
         work = self.work
         self._forget()
         if work is not None:
@@ -260,14 +263,14 @@ class Operation:
                 pass
 
     def free(self) -> None:
-        """The inner group is over: whoever waits for this in C++ goes on, in a step that is poisoned anyway."""
+        """Unblock a waiter in C++ after the fabric has quiesced. The step is already poisoned."""
         work = self.work
         if work is not None and self.lent and not work.is_completed():
             work.get_future().set_result(result_of(self._arguments))
 
 
 class BackgroundWork(_Work):
-    """A running collective of a thread that the script started. `wait` raises ConnectionError when it failed."""
+    """A collective of a thread that the script started. `wait` raises ConnectionError on a failure."""
 
     def __init__(self, work: Any, group: OperationOwner, name: str, result: Any = None) -> None:
         super().__init__()
@@ -297,7 +300,7 @@ class BackgroundWork(_Work):
 
 
 class GuardedWork(_Work):
-    """What Python holds of a running collective. `wait()` never raises in a step: it poisons."""
+    """The script's handle of a running collective. In a step, `wait()` poisons the groups instead of raising."""
 
     def __init__(self, operation: Operation, waits: Waits, result: Any = None) -> None:
         super().__init__()
@@ -325,8 +328,10 @@ class GuardedWork(_Work):
         return self._operation.failure() is None
 
     def get_future(self) -> Any:
-        """The inner group's own future: no Python runs on gloo's thread. When it fails, DDP raises
-        out of backward; the step's block swallows that and DDP is reset."""
+        """Return the inner group's own future, so that no Python runs on gloo's thread.
+
+        If it fails, DDP raises from backward. The step's block suppresses that error, and DDP is reset.
+        """
         future = self._operation.future()
         if future is None:
             self.wait()

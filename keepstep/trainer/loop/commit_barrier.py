@@ -1,8 +1,9 @@
-"""The gate: an all-reduce of one number before `optimizer.step()` that decides whether a step commits.
+"""The commit barrier: an all-reduce of one number before `optimizer.step()` that decides whether a step
+commits.
 
-It lives in a global optimizer pre-step hook, so the user's `optimizer.step()` stays as it is. To
-return is to commit; to raise StepInterrupted is to serve the step again. Vote and reconnection
-happen in here.
+It runs in a global optimizer step pre-hook, so the script's `optimizer.step()` call is unchanged. If the hook
+returns, the step commits. If it raises StepInterrupted, the step is retried. Reconnecting and voting also
+happen in the hook.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from keepstep.trainer.validation.late_backward import refuse_later_backward
 from keepstep.trainer.validation.update_inputs import Unnamed
 from keepstep.wire.shared_memory import Phase
 
-_GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # of every step
+_GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # reused in every step
 
 
 class BarrierLoop(Protocol):
@@ -48,7 +49,7 @@ class BarrierLoop(Protocol):
 
 
 class Gate:
-    """This rank's gate, and the hook that leads every optimizer through it."""
+    """This rank's commit barrier, and the hook that makes every optimizer enter it."""
 
     def __init__(
         self,
@@ -70,7 +71,7 @@ class Gate:
         self._recorder = recorder
         self._exchange = exchange
         self._rehearsal = rehearsal
-        self.passed = False  # in the block that is open
+        self.passed = False  # in the current block
         self._known: set[int] = set()
         self._unnamed = Unnamed(session.protected)
         self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
@@ -82,7 +83,7 @@ class Gate:
         )
 
     def _unrestorable_tensors(self) -> list[torch.Tensor]:
-        """Parameters and large buffers: no copy of them is kept for retrying a step."""
+        """Return the parameters and large buffers, of which no copy is kept for retrying a step."""
         if not self._loop.in_block:
             return []
         protected, limit = self._session.protected, self._recorder.small_bytes
@@ -94,14 +95,14 @@ class Gate:
     def _before_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
         if not self._loop.in_block:
             place = self._session.groups.place
-            # A checkpoint ahead of the first step makes the optimizer's state by an empty update (`get_state_dict`).
+            # Before the first step, `get_state_dict` creates the optimizer's state with an empty update.
             at_start = place is Place.SETUP or (
                 place is Place.ASIDE and self._session.machine.step_count == 0
             )
             after_loop = place in (Place.AFTER_BREAK, Place.CLOSING)
             if self._session.live and not at_start and not after_loop:
                 self._session.unsupported(
-                    "optimizer.step() outside `with step:`: nobody could serve it again to a replacement. "
+                    "optimizer.step() outside `with step:`: it could not be retried after a failure. "
                     "Move it into the block."
                 )
             return None
@@ -143,20 +144,20 @@ class Gate:
 
         return run
 
-    # ---- the gate itself ------------------------------------------------------------------------
+    # ---- the barrier ----------------------------------------------------------------------------
 
     def reach(self, closed_gates: int | None = None) -> None:
-        """Pass the gate once in this block. Raises StepInterrupted when the step is served again.
+        """Pass the barrier, once per block. Raises StepInterrupted if the step must be retried.
 
-        `closed_gates`: for the gates after the last step, how many will have been passed with this one.
+        For a barrier after the last step, `final_barriers` is the number of such barriers including this one.
         """
         if self.passed:
-            return  # a container and its parts, or a later optimizer of the same block
+            return  # a wrapped optimizer, or a later optimizer in the same block
         session = self._session
         if not session.rehearsing:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
             self._pass(self._progress.closed_gates if closed_gates is None else closed_gates)
-            if session.machine.generation is generation:  # else it was a recovery
+            if session.machine.generation is generation:  # do not count time spent in a recovery
                 session.page.count_gate(time.monotonic_ns() - began_ns)
         else:
             self._rehearsal.at_gate()
@@ -196,7 +197,9 @@ class Gate:
         loop.interrupt(outcome)
 
     def _wait_for_device(self, fabric: NcclFabric) -> None:
-        """The step's one host wait. A rank whose GPU work failed or was aborted must not enter the barrier."""
+        """Wait for the GPU, once per step. A rank whose GPU work failed or was aborted must not enter the
+        barrier.
+        """
         groups = self._session.groups
         try:
             groups.waits.on_stream(lambda: fabric.synchronize(one.work for one in groups.outstanding))
@@ -206,7 +209,9 @@ class Gate:
                 raise
 
     def _reduce(self, pending: int) -> int | None:
-        """The all-reduce: the largest contribution. None when it failed (the failure was told)."""
+        """Run the all-reduce and return the maximum, or None after a failure, which has already been
+        reported.
+        """
         session = self._session
         groups = session.groups
         session.page.enter(Phase.GATE)
@@ -222,9 +227,9 @@ class Gate:
             gate = world.far_gate = world.far_gate or FarGate(world.inner, world.getRank(), world.size())
             world.wait_for(gate.contribute(pending))
         except RuntimeError as error:
-            groups.poison(f"gate: {str(error).splitlines()[0][:200]}")
+            groups.poison(f"commit barrier: {str(error).splitlines()[0][:200]}")
             if groups.observing and not groups.poisoned:
-                raise  # recovery is for protected jobs
+                raise  # an unprotected job does not recover
             return None
         if self._faults.ordered:
             self._faults.miss_gate()

@@ -1,4 +1,4 @@
-"""Digests of a rank's state, at its end and (when asked) after every step, for whoever compares runs."""
+"""Digests of a rank's state for comparing runs: at the end, and optionally after every step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Proof:
-    """Writes digests beside the reports, when KEEPSTEP_FINGERPRINT asks for them (1, or "steps")."""
+    """Writes digests to the reports if KEEPSTEP_FINGERPRINT is set (to 1 or "steps")."""
 
     def __init__(self, session: Session, reports: Reports) -> None:
         self._session = session
@@ -21,17 +21,17 @@ class Proof:
         self._mode = os.environ.get("KEEPSTEP_FINGERPRINT", "")
 
     def after_commit(self) -> None:
-        """The state after each commit, in mode "steps"."""
+        """Write the digest of the committed step, in mode "steps"."""
         if self._mode == "steps":
             self._write("fingerprint", self._session.machine.step_count - 1)
 
     def at_end(self, step: int) -> None:
-        """The final state, after `step` steps."""
+        """Write the digest of the final state, after `step` steps."""
         if self._mode:
             self._write("final", step)
 
     def _write(self, kind: str, step: int) -> None:
-        """One line with the digest of every tensor, and one over all of them."""
+        """Write one line with a digest per tensor and a combined digest."""
         rank = self._session.rank
         assert rank is not None
         protected = self._session.protected

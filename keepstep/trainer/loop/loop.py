@@ -1,8 +1,7 @@
-"""The training loop of one rank: what is served, when it is served again, where steps begin and end.
+"""The training loop of one rank, behind `for step in run.steps(...)`.
 
-`for step in run.steps(...)` walks through here. The order of one iteration: recover if something
-failed; at a step's boundary hand state to those who wait for it and take the record; fetch the
-batch; let the script run its asides and its block.
+Each iteration first recovers from any failure. At a step boundary it then offers state to waiting workers and
+writes the state record. Finally it fetches a batch, and the script runs its asides and its block.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from keepstep.trainer.step import Step
 from keepstep.trainer.validation.weight_mutation import Strays
 from keepstep.wire.shared_memory import Phase
 
-ALL_CLOSED = 1 << 30  # somebody passed every gate there is
+ALL_CLOSED = 1 << 30  # another rank has passed all final barriers
 _BLOCK_ENDED = BlockEnded()
 
 LATE_CHANGE = (
@@ -53,7 +52,7 @@ LATE_CHANGE = (
 
 
 class Loop:
-    """Serves steps to one script: a session has one loop in its life."""
+    """Yields steps to the script, and retries them after a failure. A session has one loop."""
 
     def __init__(
         self,
@@ -132,16 +131,16 @@ class Loop:
 
     @property
     def _steps_done(self) -> int:
-        """Committed steps of the script: without the gates after its last one."""
+        """The number of committed steps, excluding the barriers after the last step."""
         return self.session.machine.step_count - self.progress.closed_gates
 
-    # ---- serving --------------------------------------------------------------------------------
+    # ---- iteration ------------------------------------------------------------------------------
 
     def next_step(self) -> Step:
-        """The next iteration of the script's loop. Raises StopIteration when training is over."""
+        """Return the next step. Raises StopIteration when training is over."""
         session = self.session
         if self.in_block:
-            raise UsageError("the loop goes on inside `with step:`: leave the block before the next step.")
+            raise UsageError("the next step was requested inside `with step:`. Leave the block first.")
         if session.rehearsing:
             rehearsed = self.rehearsal.next_step()
             if rehearsed is not None:
@@ -151,7 +150,7 @@ class Loop:
         while True:
             session.page.enter(Phase.BETWEEN)
             self._turn()
-            if self._took_over:  # it is the rank now, state and all, and has not served a step yet
+            if self._took_over:  # the rank's state is restored, and no step has run yet
                 self._took_over = False
                 self._take_over()
             if self.progress.closed_gates:  # this worker took over a rank that had finished
@@ -174,7 +173,7 @@ class Loop:
         while session.must_turn:
             if self.recover() is Outcome.REDO:
                 self.progress.rewind_due = True
-            session.page.enter(Phase.BETWEEN)  # it waits no longer: others may, for its first batch
+            session.page.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
         if self.progress.rewind_due:
             self.progress.rewind_due = False
             self._put_back()
@@ -192,7 +191,7 @@ class Loop:
         self.recorder.put_back(self.session.machine.step_count)
 
     def _serve(self) -> Step | None:
-        """The next batch as a step; None at the end of the loop."""
+        """Return the next batch as a step, or None at the end of the loop."""
         if self._replay:
             served = self._replay.popleft()
             rng.restore(served.rng)
@@ -216,7 +215,7 @@ class Loop:
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
-        """What the lost step was served may not be what it was: take it from the loader once more."""
+        """Rewind the loader to the start of the step, because the cached batches may have been modified."""
         assert self._start_cursor is not None
         self._restore_cursor(self._start_cursor)
         rng.restore(self.recorder.start_rng)
@@ -251,7 +250,10 @@ class Loop:
         return Step(self, number=number, micro=micro, index=self._batches + micro, batch=served)
 
     def _place(self) -> dict[str, Any] | None:
-        """Where the loop stands behind the batches served so far. None: without a loader, and one for each step."""
+        """Return the data position after the batches fetched so far.
+
+        Returns None if there is no loader and every step had one batch.
+        """
         if self._cursor is not None:
             return self._cursor.state()
         if self._batches == self._steps_done and len(self._served) <= 1:
@@ -259,7 +261,7 @@ class Loop:
         return {"served": self._batches + len(self._served)}
 
     def _boundary(self) -> None:
-        """Between two steps: state may be copied from here on, and the record is taken."""
+        """Start a new step: offer the state to waiting workers and write the state record."""
         session, machine = self.session, self.session.machine
         cursor = self._start_cursor = self._place()
         if session.serving is not None:
@@ -283,7 +285,7 @@ class Loop:
         self._strays.step_begins()
 
     def _serve_standing(self, action: ServeState) -> None:
-        """A donor computes nothing: whoever needs its state copies it at once, as the step under way found it."""
+        """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
         if self._served:
             self._put_back()
             rng.restore(self.recorder.start_rng)
@@ -299,7 +301,7 @@ class Loop:
             self.exchange.offer(action, cursor, self.progress.closed_gates)
 
     def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
-        """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
+        """Move the loop to `step`, with the data cursor and final barrier count of its state record."""
         self.progress.closed_gates = closed_gates
         self._strays.forget()
         self._trailing.clear()
@@ -315,9 +317,9 @@ class Loop:
     # ---- the block ------------------------------------------------------------------------------
 
     def enter_block(self) -> None:
-        """`with step:` begins."""
+        """Enter `with step:`."""
         if self.in_block:
-            raise UsageError("`with step:` inside another one: one block is one step.")
+            raise UsageError("`with step:` blocks cannot be nested: each block is one step.")
         self.in_block = True
         self.gate.passed = False
         session = self.session
@@ -328,7 +330,7 @@ class Loop:
                 self._faults.begin_block()
 
     def leave_block(self, error: BaseException | None) -> bool:
-        """`with step:` ends. True: the exception is swallowed, the step is served again."""
+        """Leave `with step:`. Return True to suppress `error` and retry the step."""
         self.in_block = False
         session = self.session
         if self._faults.ordered:
@@ -341,7 +343,7 @@ class Loop:
             return self._unwound(error)
         if not self._clones_batches and self._served and self._served[-1].is_changed():
             self._clones_batches = True
-            session.say("the script changes its batches in place: it is served copies from now on")
+            session.say("the script modifies its batches in place; it gets copies from now on")
         if self.gate.passed:
             self._commit()
         elif session.groups.poisoned:
@@ -357,7 +359,7 @@ class Loop:
         groups.settle(place=Place.OUTSIDE)
         self.reports.drop()
         if isinstance(error, StepInterrupted):
-            return True  # the gate has recovered; `rewind_due` says how
+            return True  # the barrier has recovered and set `rewind_due`
         if isinstance(error, UsageError) or self.gate.passed:
             return False
         if not isinstance(error, Exception | SystemExit):
@@ -371,7 +373,9 @@ class Loop:
         return False
 
     def before_gate(self, closed_gates: int) -> None:
-        """All own collectives succeeded: the record leaves the process, then the rank contributes."""
+        """Back up the state record and write the report. Called once all of this rank's collectives have
+        succeeded.
+        """
         session = self.session
         after = session.next_lineage
         if self.in_block and not self.gate.hook.changed_weights:
@@ -388,19 +392,19 @@ class Loop:
             self._faults.at("gate")
 
     def recover(self) -> Outcome:
-        """From a safe point of the user's thread to a new generation."""
+        """Recover into a new generation. Call only at a safe point of the training thread."""
         self.reports.drop()
         self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
         self.recovery.in_step = bool(self._served)
         return self.recovery.run()
 
     def interrupt(self, outcome: Outcome) -> None:
-        """The gate recovered without a commit: unwind the block. Raises StepInterrupted."""
+        """Unwind the block with StepInterrupted, after a recovery that did not commit the step."""
         self.progress.rewind_due = outcome is Outcome.REDO
-        raise StepInterrupted(f"step {self.session.machine.step_count} is served again ({outcome.value})")
+        raise StepInterrupted(f"step {self.session.machine.step_count} will be retried ({outcome.value})")
 
     def _commit(self) -> None:
-        """The block ended after a passed gate: bookkeeping is done, the step counts."""
+        """Count the step as complete, at the end of a block that passed the commit barrier."""
         session = self.session
         session.page.enter(Phase.BLOCK_END)
         self.recorder.write_block_end()
@@ -432,7 +436,7 @@ class Loop:
     def enter_aside(self, place: Place) -> None:
         """Enter `with step.aside():`."""
         if self.in_block:
-            raise UsageError("step.aside() inside `with step:`: it stands before the block.")
+            raise UsageError("step.aside() inside `with step:`: move it before the block.")
         if self.session.rehearsing:
             self.rehearsal.ran_aside = True
             return
@@ -461,9 +465,9 @@ class Loop:
     # ---- the end --------------------------------------------------------------------------------
 
     def pass_empty_gate(self) -> bool:
-        """A gate after the last step, without an update: nobody leaves before all are there.
+        """Pass a barrier after the last step, without an update, so that no rank exits early.
 
-        False when it was interrupted and something else may have to be served first.
+        Returns False if it was interrupted, in which case a step may have to be retried first.
         """
         session = self.session
         session.groups.settle(place=Place.CLOSING)
@@ -501,13 +505,13 @@ class Loop:
         """Join the loader's collectives for the batches that a replacement fetches before it leaves the loop."""
         if self._cursor is None or not self._cursor.communicates:
             return
-        with contextlib.suppress(StepInterrupted):  # the gate recovers
+        with contextlib.suppress(StepInterrupted):  # the barrier below recovers
             for served in trailing:
                 self._call_loader(self._cursor.deliver, served.batch, retry=True)
         self.session.groups.settle(place=Place.CLOSING)
 
     def _serve_to_the_last(self) -> None:
-        """A rank that has finished stays a source until those who copy from it are done."""
+        """Keep a finished rank available as a source until its targets have copied the state."""
         session = self.session
         while session.must_turn or session.serving is not None:
             if session.must_turn:

@@ -1,7 +1,7 @@
-"""What the script reports of each step (its loss), one JSON line per step and rank.
+"""Write the values of `run.report()`, one JSON line per step and rank.
 
-A line is written before the rank contributes to the gate, so every committed step has one. A step
-that is served again has two: the last one counts.
+A line is written before the rank enters the commit barrier, so every committed step has one. A retried step
+may have several, of which the last is valid.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from keepstep.errors import UsageError
 
-# What Keepstep writes into lines itself, and tells their kinds by.
+# Keys that Keepstep writes itself, or uses to tell the kinds of lines apart.
 RESERVED = frozenset({"step", "generation", "worker", "time_s", "final", "fingerprint", "resumed"})
 
 
@@ -28,18 +28,16 @@ class Reports:
     def __init__(self, run_dir: str, worker: int) -> None:
         self._directory = Path(run_dir) / "reports"
         self._worker = worker
-        self.waiting: dict[str, Any] = {}  # of the step under way
+        self.waiting: dict[str, Any] = {}  # the values of the current step
         self._descriptor = -1
         self._rank = -1
         self._said_lost = False
 
     def add(self, values: dict[str, Any]) -> None:
-        """Remember values for the current step's line. Raises UsageError for what cannot stand in it."""
+        """Add values to the current step's line. Raises UsageError for a reserved name or a non-number."""
         for name, value in values.items():
             if name in RESERVED:
-                raise UsageError(
-                    f"run.report({name}=...): each line has a {name} of its own. Choose another name."
-                )
+                raise UsageError(f"run.report({name}=...): the name {name} is reserved. Choose another name.")
             if not _is_number(value):
                 raise UsageError(
                     f"run.report({name}=...) takes a number, not {_described(value)}. Report one number per name "
@@ -48,17 +46,17 @@ class Reports:
         self.waiting.update(values)
 
     def flush(self, rank: int, step: int, generation: int) -> None:
-        """Write the current step's line: only when something is `waiting`."""
+        """Write the current step's line. Call only if `waiting` is not empty."""
         numbers = {name: float(value) for name, value in self.waiting.items()}
         self.waiting = {}
         self.write(rank, {"step": step, "generation": generation, **numbers})
 
     def drop(self) -> None:
-        """Forget what a poisoned step reported."""
+        """Discard the values of an aborted step."""
         self.waiting = {}
 
     def write(self, rank: int, line: dict[str, Any]) -> None:
-        """Append one line for `rank`. A full disk costs the report, not the training: said once."""
+        """Append one line for `rank`. On a write error, drop the line and warn once instead of raising."""
         try:
             self._append(rank, line)
         except OSError as error:
@@ -72,7 +70,7 @@ class Reports:
         stamped = {**line, "worker": self._worker, "time_s": time.time()}
         data = (json.dumps(stamped) + "\n").encode()
         if os.write(self._descriptor, data) < len(data):
-            self._rank = -1  # the next line must not go on with this one
+            self._rank = -1  # reopen, so that the next line does not continue this partial one
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _open(self, rank: int) -> None:
@@ -85,12 +83,12 @@ class Reports:
         if not _ends_a_line(path):
             os.write(
                 self._descriptor, b"\n"
-            )  # the last player of this rank died in mid-line, or the disk was full
+            )  # the rank's previous worker died in mid-line, or the disk was full
         self._rank = rank
 
 
 def _is_number(value: Any) -> bool:
-    """Whether `float` takes it; a tensor is not read yet, which would wait for its device."""
+    """Return whether `float` accepts `value`. A tensor is not read, which would synchronize its device."""
     if isinstance(value, Tensor):
         return value.numel() == 1 and not value.is_complex()
     if isinstance(value, (str, bytes, bytearray)):

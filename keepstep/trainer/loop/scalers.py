@@ -1,6 +1,7 @@
-"""Mixed precision's GradScaler at the gate: an update that it skips is a step, too, and a redo finds it as it was.
+"""GradScaler support: a skipped update still passes the commit barrier, and a retry resets the scaler.
 
-One wrap of the class sees all of them, also one that nobody protects: a replacement would go on with a scale of its own.
+The class itself is patched, so that unregistered scalers are detected too. On a replacement they would
+continue with a different scale.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from keepstep.trainer.validation.update_inputs import REFUSAL
 
 
 class Scalers:
-    """The protected scalers, led through the gate."""
+    """Connects the protected scalers to the commit barrier."""
 
     def __init__(self, protected: Protected) -> None:
         self._optimizers = protected.optimizers
@@ -29,9 +30,9 @@ class Scalers:
     def lead(
         self, in_block: Callable[[], bool], reach: Callable[[], None], unsupported: Callable[[str], None]
     ) -> None:
-        """Call `reach` after each `scaler.step()` in a block: where it skips the update no optimizer's hook is heard.
+        """Call `reach` after each `scaler.step()` in a block, since a skipped update runs no optimizer hook.
 
-        From then on a scaler that is not protected is reported to `unsupported` there.
+        An unregistered scaler is reported to `unsupported`.
         """
         original = torch.amp.GradScaler.step
 
@@ -48,11 +49,11 @@ class Scalers:
         torch.amp.GradScaler.step = scaled_step  # type: ignore[method-assign, assignment]
 
     def forget_step(self) -> None:
-        """Before a redo: a scaler remembers that this step's gradients were unscaled already."""
+        """Before a retry, clear each scaler's record that this step's gradients were already unscaled."""
         for scaler in self._known:
             scaler._per_optimizer_states.clear()
         if self._known:
-            # A fused optimizer that was interrupted at the gate keeps the scale, and the next one multiplies it.
+            # A fused optimizer interrupted at the barrier keeps its scale, which the retry would apply twice.
             for optimizer in self._optimizers.values():
                 for left in ("grad_scale", "found_inf"):
                     vars(optimizer).pop(left, None)

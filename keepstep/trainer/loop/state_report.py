@@ -1,7 +1,7 @@
-"""What this rank holds, told to the controller once: after two updates, when optimizer state exists.
+"""Describe this rank's state to the controller, once, after two updates have created the optimizer state.
 
-In a dry run (`keepstep replicas --ranks N script.py`) the rank then stands still until it is ended: no line
-of the script behind its second step is carried out.
+In a dry run (`keepstep replicas --ranks N script.py`) the rank then waits to be killed, so that no script
+code runs after the second step.
 """
 
 from __future__ import annotations
@@ -26,12 +26,16 @@ DRY_RUN_WAIT_S = 600.0
 
 
 def is_due(step: int, recovering: bool) -> bool:
-    """At FINGERPRINT_STEP all ranks tell; whoever replaced one later lets the job train on first."""
+    """Return whether to report now: at FINGERPRINT_STEP, or on a later replacement once training has resumed."""
     return step == FINGERPRINT_STEP or (step > FINGERPRINT_STEP and not recovering)
 
 
 def describe_state(session: Session, recorder: Recorder) -> None:
-    """Send the manifest and the whole journal, and at FINGERPRINT_STEP the digests: whoever comes later has nobody to compare with."""
+    """Send the manifest and the complete replay log.
+
+    Digests are only sent at FINGERPRINT_STEP, since a later replacement has no other rank's digests to
+    compare with.
+    """
     assert session.rank is not None
     tell_journal(session, whole=True)
     protected, step = session.protected, session.machine.step_count

@@ -65,7 +65,7 @@ class UnmanagedUpdates:
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
     def obstacle(self) -> str | None:
-        """Why a loop that starts now cannot be protected, or None."""
+        """Return why a loop that starts now cannot be protected, or None."""
         if self._session.rehearsing:
             return None
         if _open_joins and self._session.world_size > 1:

@@ -1,4 +1,6 @@
-"""What a spare's loop serves before it plays a rank: steps in the sandbox, then the one in which it follows a source."""
+"""The steps that a spare runs before it has a rank: local warm-up steps, then one that follows a migration
+source.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.step import Step, StepLoop
 
-REHEARSED_STEPS = 2  # DDP settles its buckets at the start of the second iteration: one is not enough
+REHEARSED_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
 UNGUARDED_ASIDE = (
     "warning: this replacement warmed up by running step.aside() for steps 0 and 1 with untrained weights, and "
     "the script did not check run.live. If those asides write checkpoints, guard the writes with `if run.live:`."
@@ -23,14 +25,20 @@ UNGUARDED_ASIDE = (
 
 
 def _steps_needed() -> int:
-    """With `static_graph=True` DDP does not look for their order before the second, and settles them in the third."""
+    """Return the number of warm-up steps. With `static_graph=True`, DDP only rebuilds its buckets in the
+    third.
+    """
     wrappers = find_wrappers(with_built())
     static = any(isinstance(one, DistributedDataParallel) and one.static_graph for one in wrappers)
     return REHEARSED_STEPS + static
 
 
 class Rehearsal:
-    """The sandbox's steps. `become_rank`: park until there is a rank; False: first follow its living player."""
+    """Yields the warm-up steps.
+
+    `become_rank` blocks until the worker is assigned a rank. It returns False if the worker must first follow
+    that rank's current worker, in a migration.
+    """
 
     def __init__(
         self,
@@ -57,7 +65,7 @@ class Rehearsal:
         self._step: Step | None = None
 
     def next_step(self) -> Step | None:
-        """The next step of the sandbox; None once the worker plays a rank."""
+        """Return the next warm-up step, or None once the worker runs a rank."""
         self._shadow.conclude()
         while self._done >= self._needed and not self._shadow.due:
             self._micro = 0
@@ -83,13 +91,15 @@ class Rehearsal:
         return self._step
 
     def at_gate(self) -> None:
-        """In the step that follows a source: its gradients come in here. Raises StepInterrupted."""
+        """In a migration, follow the source and receive its gradients. Raises StepInterrupted if that ends
+        early.
+        """
         assert self._step is not None
         if self._done >= self._needed and not self._shadow.stand_in(self._step):
-            raise StepInterrupted("this worker was given a rank meanwhile")
+            raise StepInterrupted("this worker was assigned a rank during its warm-up")
 
     def committed(self) -> None:
-        """A block with an update has ended."""
+        """Count a block that ended with an update."""
         self._done += 1
         self._needed = _steps_needed()
         self._micro = 0

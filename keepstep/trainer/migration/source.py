@@ -1,8 +1,9 @@
-"""A source's part in a planned move: its state lent at each step's start, the last step's gradients after the gate.
+"""The source side of a migration: offer state at the start of each step, and gradients at the switch.
 
-Between the start of a step and its update parameters and optimizer state stand still, so they are copied while
-the step is computed. In the step whose state the target holds, this rank puts the planned generation into the
-gate; what crosses at the boundary then is gradients only, and a proof of the state that the update made of them.
+Parameters and optimizer state do not change between the start of a step and its update, so the target copies
+them while the step runs. In a step whose state the target holds, this rank contributes the planned
+generation's number to the commit barrier. The switch then transfers only that step's gradients, and checksums
+to verify the updated state.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
 
-# How long, and in how many steps, a source stands at its gate for a copy that is under way.
+# How long, and in how many steps, a source waits at the commit barrier for a copy in progress.
 PATIENCE_S = 0.05
 PATIENT_STEPS = 3
 
 
 class Keys:
-    """What a source offers one target, by name."""
+    """The keys under which a source offers data to one target."""
 
     def __init__(self, target: int) -> None:
         self.state = f"move/{target}/state"
@@ -44,23 +45,23 @@ class Keys:
 
 
 class Lender:
-    """Lends this rank's state to one target at a time. `begin` runs on the listening thread."""
+    """Offers this rank's state to one target at a time. `begin` runs on the listener thread."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._server: StateServer | None = None
-        self.active = False  # whether anybody is to copy from here
+        self.active = False  # whether a migration from this rank is in progress
         self._target: int | None = None
         self._keys = Keys(-1)
         self._noted = threading.Condition()
         self._patience = 0
-        self._held_step: int | None = None  # as its target says
+        self._held_step: int | None = None  # as reported by the target
         self._forced = False
         self._recorder: Recorder | None = None  # set when the switch is decided
         self._offered: set[str] = set()
 
     def begin(self, target: int) -> None:
-        """From the next step on `target` may copy this rank's state. Asked again: it is told again."""
+        """Let `target` copy this rank's state from the next step on. A repeated call resends the address."""
         session = self._session
         if self._server is None:
             tls = TlsFiles.from_environment()
@@ -79,16 +80,19 @@ class Lender:
         )
 
     def _note(self, key: str, held: int | None) -> None:
-        """The target's word, on the server's thread: the step whose state it holds; None: it never will in time."""
+        """Record the step whose state the target holds. Runs on the server thread.
+
+        `held` is None if the target cannot finish a copy within one step.
+        """
         if key == self._keys.state:
             with self._noted:
                 self._held_step, self._forced = held, held is None
                 self._noted.notify_all()
 
-    # ---- the user's thread ----------------------------------------------------------------------
+    # ---- training thread ------------------------------------------------------------------------
 
     def lend(self, cursor: dict[str, Any] | None, closed_gates: int) -> None:
-        """At a step's start: from now until the update the target may copy."""
+        """Offer the state from the start of a step until its update."""
         assert self._server is not None
         planned = self._session.machine.planned is not None
         self._withdraw(self._keys.state)
@@ -113,7 +117,7 @@ class Lender:
         )
 
     def tell_due(self) -> None:
-        """Before the gate: when the targets hold this step's state, the switch is due with it."""
+        """Request the switch at the coming commit barrier if the targets hold this step's state."""
         session = self._session
         plan, step = session.machine.planned, session.machine.step_count
         if plan is None or session.worker not in plan.donors:
@@ -126,7 +130,7 @@ class Lender:
             session.tell(PlanDue(number=plan.number, step=step))
 
     def _await_copy(self, step: int) -> None:
-        """A target that is in the middle of its copy is worth a moment: else the whole of it is for nothing."""
+        """Wait briefly for a copy in progress, which the update would otherwise invalidate."""
         assert self._server is not None
         if self._server.taken(self._keys.state):
             self._patience -= 1
@@ -134,7 +138,7 @@ class Lender:
                 self._noted.wait_for(lambda: self._held_step == step or self._forced, PATIENCE_S)
 
     def _all_hold(self, plan: Generation, step: int) -> bool:
-        """Ranks that move together switch together: each source says here that its target is ready."""
+        """Publish that this source's target is ready, and return whether all targets of the plan are."""
         store = self._session.store
         if len(plan.donors) == 1:
             return True
@@ -144,10 +148,14 @@ class Lender:
             store.set(f"held/{plan.number}/{step}/{self._session.worker}", b"1")
             return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
         except (RuntimeError, OSError, ProtectionError):
-            return False  # the store is going down: whoever cut it says why
+            return False  # the store was aborted; the cause is reported elsewhere
 
     def after_gate(self, passed: int, recorder: Recorder, closed_gates: int) -> None:
-        """The update begins. `passed`: what the gate said; the plan's number when all switch at this step's end."""
+        """Withdraw the state before the update, and offer the gradients if the ranks switch.
+
+        `passed` is the barrier's result. It equals the plan's number if the switch happens at the end of this
+        step.
+        """
         self._withdraw(self._keys.state)
         session = self._session
         plan = session.machine.planned
@@ -170,7 +178,7 @@ class Lender:
         self._offer(self._keys.switch, manifest, buffers)
 
     def prove(self) -> None:
-        """After the update: what the target's state must be, bit for bit, and the record with late changes."""
+        """Offer checksums of the updated state, and the state record including late changes."""
         if self._target is None or self._forced:
             return
         extra = {"sums": sums_of(self._session), "record": self._recorder.payload if self._recorder else b""}
@@ -178,7 +186,7 @@ class Lender:
         self._offer(self._keys.proof, manifest, [])
 
     def end(self) -> None:
-        """A generation without this move: nothing is lent any more."""
+        """Withdraw all offers, because a generation without this migration has started."""
         for key in list(self._offered):
             self._withdraw(key)
         self._target, self._held_step, self._forced = None, None, False

@@ -1,9 +1,9 @@
-"""A target's part in a planned move: built as the rank, it stands at the gate of a step that only it computes.
+"""The target side of a migration: copy the source's state while it keeps training, then take over its rank.
 
-There it copies the source's state while the source trains on. When all ranks switch it is given that step's
-reduced gradients, the script's own code applies them, and the result is proven by the source's sums: the
-target then enters the planned generation as somebody who was there. Whatever goes wrong, it enters without
-state and is sent the whole of it.
+The target is built as that rank, and waits at the commit barrier of a local warm-up step. At the switch it
+receives the reduced gradients of the step whose state it holds. The script's own code applies them, and the
+result is verified against the source's checksums. The target then joins the planned generation with valid
+state. After any error it joins without state and receives a full transfer.
 """
 
 from __future__ import annotations
@@ -38,36 +38,36 @@ from keepstep.wire.chunks import digests_of
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 
-LOOK_S = 0.1  # how often a target that waits looks whether a generation has named it
-LONG_COPY_S = 1.0  # a copy that fails after this long is not saved by the source's short wait
+LOOK_S = 0.1  # how often a waiting target checks whether a generation includes it
+LONG_COPY_S = 1.0  # a copy that fails after this long would not be saved by the source's short wait
 COPIES_UNTIL_TOO_LARGE = 2
 
 
 class NamedMeanwhileError(Exception):
-    """A generation has named this worker: it goes where that needs it."""
+    """An announced generation includes this worker, which must stop following the source and join it."""
 
 
 class PreparedAnewError(Exception):
-    """The controller has told this worker once more whom to follow: what the source lent before is void."""
+    """The controller sent a new `Prepare`, which invalidates the state copied so far."""
 
 
 class Shadow:
-    """Follows one source until the switch. All of it runs on the user's thread."""
+    """Follows one source until the switch. Runs entirely on the training thread."""
 
     def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
         self._session = session
         self._recorder = recorder
         self._faults = faults
         self._stand_at = stand_at
-        self._order: Prepare | None = None  # whom to follow
-        self._held: int | None = None  # the step whose state lies in this worker's tensors
+        self._order: Prepare | None = None  # the migration in progress
+        self._held: int | None = None  # the step whose state is in this worker's tensors
         self._seen = -1  # the newest step that the source has offered
         self._failed_copies = 0
         self._skipped = False  # no further pre-copy is tried from this source
-        self._told: bool | None = None  # whether the last copy came in time, as the controller knows it
+        self._told: bool | None = None  # whether the last copy finished in time, as last reported
         self._address = ""
         self._bytes, self._seconds = 0, 0.0
-        self._switch: dict[str, Any] | None = None  # what came with the gradients
+        self._switch: dict[str, Any] | None = None  # the values sent with the gradients
         self._crossed = Received(bytes=0, seconds=0.0, sources=(), replanned=0)
         self._source = -1
         self._adopted: dict[str, Any] | None = None
@@ -76,13 +76,16 @@ class Shadow:
 
     @property
     def due(self) -> bool:
-        """Whether this worker is built as a rank that it is to follow now."""
+        """Whether this worker has a migration to perform and is built as the migrating rank."""
         session = self._session
         wanted = session.prepare is not None and session.announced is None
         return wanted and session.prepare.rank == dist.get_rank()  # type: ignore[union-attr]
 
     def stand_in(self, step: Step) -> bool:
-        """At the gate. True: gradients of the source's step are in place, apply them; False: unwind."""
+        """Follow the source from the commit barrier until the switch.
+
+        Returns True if the source's gradients are in place and must be applied, or False to unwind the step.
+        """
         session = self._session
         session.page.enter(Phase.WAITING)
         priority.step_back()
@@ -97,7 +100,7 @@ class Shadow:
                     return self._follow(step)
                 except PreparedAnewError:
                     continue
-            return False  # it is to follow another rank now: it becomes that one first
+            return False  # the migration is now for another rank: change rank first
         except NamedMeanwhileError:
             return False
         finally:
@@ -129,12 +132,12 @@ class Shadow:
     # ---- copies ---------------------------------------------------------------------------------
 
     def _copy(self, key: str) -> None:
-        """One try at the state of one step; `_held` says whether it came whole before the step ended."""
+        """Try once to copy the state of one step. Sets `_held` if the copy finishes before the step ends."""
         session = self._session
         manifest = self._manifest(key, LOOK_S, self._seen)
         if manifest is None:
             return
-        # The first offer may be of a step that is nearly over; those after it come as their step begins.
+        # The first offer may be for a step that is nearly over. Later offers arrive as their step begins.
         fresh, self._seen, self._held = self._seen >= 0, manifest.step, None
         content = serialization.from_bytes(manifest.values)
         session.page.workload = Workload(**content["workload"])
@@ -151,7 +154,7 @@ class Shadow:
             if fresh and time.monotonic() - began_s > LONG_COPY_S:
                 self._skip(f"it did not finish within one step ({error})")
             elif self._failed_copies >= COPIES_UNTIL_TOO_LARGE:
-                session.say(f"a step is too short to copy its state in: {error}")
+                session.say(f"a step is too short to copy the state: {error}")
             return
         self._failed_copies, self._held = 0, manifest.step
         self._bytes, self._seconds = result.bytes, time.monotonic() - began_s
@@ -161,7 +164,7 @@ class Shadow:
         self._session.say(f"skipping the pre-copy: {reason}")
 
     def _say_ready(self) -> None:
-        """Also when the copy for the switch, for which the source waits a moment, went otherwise than the first."""
+        """Report readiness. Report again if the copy for the switch has a different outcome than the first."""
         session, fits = self._session, self._held is not None
         if self._told is fits or session.prepare is None:
             return
@@ -177,7 +180,7 @@ class Shadow:
         )
 
     def _wait_for_plan(self) -> bool:
-        """False: it has only now come to be known, so that what was copied is of an older step."""
+        """Wait for the planned generation. Return False if it has only just arrived, so the copy is stale."""
         session = self._session
         known = session.plan is not None
         with session.lock:
@@ -185,13 +188,13 @@ class Shadow:
                 session.lock.wait(1.0)
         self._look()
         if not known and not self._skipped:
-            self._held, self._failed_copies = None, 0  # the source waits a moment for a copy from here on
+            self._held, self._failed_copies = None, 0  # from now on the source waits briefly for a copy
         return known
 
     # ---- the switch -----------------------------------------------------------------------------
 
     def _await_switch(self, keys: Keys) -> Manifest | None:
-        """The source's word that all switch; None when it has begun another step without that."""
+        """Return the manifest of the switch, or None if the source starts another step instead."""
         while True:
             self._look()
             switch = self._manifest(keys.switch, LOOK_S)
@@ -202,7 +205,7 @@ class Shadow:
                 return None
 
     def _take_gradients(self, key: str, switch: Manifest, step: Step) -> bool:
-        """Everybody switches. Without this step's state or gradients: enter the generation with nothing."""
+        """Receive the gradients at the switch. Return False if this worker must join without state."""
         session = self._session
         session.announced = session.announced or session.plan
         if switch.step != self._held:
@@ -223,11 +226,12 @@ class Shadow:
                 tls=self._tls,
             )
             landing.land()
-            # This worker's own forward was a rehearsal: what the source's has changed comes with the gradients.
+            # This worker's forward pass was only a warm-up. The buffers that the source's forward pass
+            # changed arrive with the gradients.
             self._recorder.load_buffers(content)
         except (TransferError, WireError, ValueError, KeyError, RuntimeError) as error:
-            session.say(f"the gradients of step {switch.step} did not come: {error}")
-            session.tell(CopyStarted())  # what is held is a step too old
+            session.say(f"could not receive the gradients of step {switch.step}: {error}")
+            session.tell(CopyStarted())  # the copied state is now one step old
             return False
         take_values(session, self._recorder, content)
         step.number = switch.step
@@ -237,7 +241,7 @@ class Shadow:
     # ---- after the update -----------------------------------------------------------------------
 
     def conclude(self) -> None:
-        """The script has applied the gradients: hold the result to be state if the source's sums say so."""
+        """Adopt the state that the script's update produced, if it matches the source's checksums."""
         content, self._switch = self._switch, None
         if content is None:
             return
@@ -249,8 +253,12 @@ class Shadow:
         own = sums_of(session)
         if proof is None or proof != own:
             differing = [] if proof is None else [name for name in own if proof.get(name) != own[name]]
-            found = f"{', '.join(differing[:3]) or 'the set of tensors'} differ" if proof else "no proof came"
-            session.say(f"the update of the last step cannot be relied on ({found}): the whole state is sent")
+            found = (
+                f"{', '.join(differing[:3]) or 'the set of tensors'} differ"
+                if proof
+                else "no checksums received"
+            )
+            session.say(f"could not verify the last step's update ({found}); requesting the full state")
             return
         after = content["lineage"]
         content["record"] = self._download(after["digest"]) if digests_of(record) else record
@@ -261,7 +269,7 @@ class Shadow:
         self._adopted = content
 
     def _download(self, lineage: str) -> bytes | None:
-        """Fetch a record that is too large to come with the proof. Without it, the whole state is sent."""
+        """Fetch a state record too large to be sent with the checksums. None forces a full transfer."""
         assert self._order is not None
         try:
             return fetch_record(self._session, self._order.rank, lineage).data
@@ -270,7 +278,7 @@ class Shadow:
             return None
 
     def _proof(self) -> tuple[dict[str, int] | None, bytes]:
-        """The source's checksums and its record, both taken after the update."""
+        """Return the source's checksums and state record, both taken after the update."""
         until_s = time.monotonic() + timeout_s(self._session, "proof")
         while time.monotonic() < until_s:
             manifest = self._manifest(Keys(self._session.worker).proof, LOOK_S)
@@ -282,7 +290,7 @@ class Shadow:
         return None, b""
 
     def settle(self) -> None:
-        """This worker plays the rank: what only the source knew of itself."""
+        """Restore the source's per-rank state, once this worker runs the rank."""
         content, self._adopted = self._adopted, None
         session = self._session
         if content is None or not session.machine.has_state:
@@ -302,7 +310,7 @@ class Shadow:
             )
         )
 
-    # ---- small words ----------------------------------------------------------------------------
+    # ---- helpers --------------------------------------------------------------------------------
 
     def _look(self) -> None:
         if self._session.announced is not None:
@@ -311,12 +319,12 @@ class Shadow:
             raise PreparedAnewError
 
     def _manifest(self, key: str, wait_s: float, after: int = -1) -> Manifest | None:
-        """What the source offers, of a step beyond `after`, now or within `wait_s`; None when it does not."""
+        """Wait up to `wait_s` for the source to offer a step later than `after`. Return None if it does not."""
         token = self._session.identity.token
         try:
             return fetch_manifest(self._address, token, key, wait_s, after=after, tls=self._tls)
         except TransferError:
-            time.sleep(0.005)  # a source that is gone refuses at once; its generation is on its way
+            time.sleep(0.005)  # a dead source fails at once; a new generation will follow
             return None
 
     def _note(self, key: str, held: int | None) -> bool:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def uses_nccl(session: Session) -> bool:
-    """NCCL traffic is not encrypted, so a job with TLS must ask for it."""
+    """Return whether to transfer state over NCCL. It is not encrypted, so a job with TLS must opt in."""
     transport = session.link.welcome.state_transport
     wanted = transport == "nccl" or (transport == "auto" and TlsFiles.from_environment() is None)
     return wanted and session.device_type == "cuda"

@@ -1,4 +1,4 @@
-"""What a source says of its state: the manifest with the tensors' memory, and sums by which two states compare."""
+"""Build the manifest that a source offers, and checksums for comparing two workers' states."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ def manifest_of(
     extra: Mapping[str, Any] | None = None,
     lineage: str | None = None,
 ) -> tuple[Manifest, list[Buffer]]:
-    """This worker's state (or only `tensors` of it) with its values, and the memory of each tensor, in order.
+    """Return the manifest of this worker's state, and the buffers of its tensors in the same order.
 
-    `extra`: more values. `lineage`: its digest, where it is not the machine's own.
+    `tensors` replaces the protected tensors, `extra` adds values, and `lineage` overrides the state machine's
+    lineage digest.
     """
     held = session.protected.tensors() if tensors is None else tensors
     content = {
@@ -61,7 +62,7 @@ def manifest_of(
 
 
 def sums_of(session: Session) -> dict[str, int]:
-    """A checksum of every protected tensor, and one of the values: equal for equal state."""
+    """Return a checksum of each protected tensor, and one of all non-tensor values under the key ""."""
     tensors = session.protected.tensors()
     sums = device_checksums(tensors)
     for name, tensor in tensors.items():

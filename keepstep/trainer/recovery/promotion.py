@@ -1,7 +1,7 @@
-"""How a spare becomes a rank: it rehearses alone, is given a rank, and joins the generation.
+"""Promote a spare: it warms up alone, is assigned a rank and joins the generation.
 
-Warm: parked in init(), built as the rank it will play. Hot (init(symmetric=True)): built and
-rehearsed as some rank beforehand, and turned into another in place.
+A warm spare waits in init() and is then built as its assigned rank. A hot spare (init(symmetric=True)) is
+built and warmed up as some rank in advance, and converted in place.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from keepstep.wire.shared_memory import Phase
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
-FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each look may ask every agent of the job
+FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll may query every agent of the job
 
 
 def fetch_journal(session: Session, rank: int, *, whole: bool = False) -> Journal:
-    """The setup journal of `rank`; waits while its player is still setting up, or for its first steps (`whole`)."""
+    """Fetch the replay log of `rank`, waiting until its setup is over, or with `whole` its first steps too."""
     limit_s = timeout_s(session, "setup")
     deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
     while True:
@@ -51,10 +51,10 @@ def fetch_journal(session: Session, rank: int, *, whole: bool = False) -> Journa
 
 
 def tell_journal(session: Session, *, whole: bool = False) -> None:
-    """The setup is over: hand over what this rank was told in it, and later that of its first steps, too (`whole`)."""
+    """Send this rank's replay log to the agent: after setup, and again with `whole` after the first steps."""
     journal = session.groups.journal
     if journal is None:
-        return  # this worker took its rank over: the journal is older than itself
+        return  # a replacement: the original worker has already sent the log
     if session.rehearsing or session.rank is None:
         journal.setup_over = True
         return
@@ -71,14 +71,14 @@ def tell_journal(session: Session, *, whole: bool = False) -> None:
 
 
 def _names_of_parameters(session: Session) -> str:
-    """Equal where the ranks built the same model: the stages of a pipeline did not."""
+    """Return a digest of the parameter names. It differs between pipeline stages."""
     return hashlib.blake2b(
         "\n".join(sorted(session.protected.parameters())).encode(), digest_size=16
     ).hexdigest()
 
 
 class Promotion:
-    """What a rehearsed spare does until, and when, it has a rank."""
+    """Turns a warmed-up spare into a rank."""
 
     def __init__(
         self,
@@ -94,9 +94,10 @@ class Promotion:
         self._on_rank_change = on_rank_change
 
     def become_rank(self) -> bool:
-        """Park hot until a generation names this worker (at once when it is named), then join it.
+        """Wait as a hot spare until a generation includes this worker, then join it and return True.
 
-        False: it has become the rank whose living player it is to follow first.
+        Returns False if the worker is a migration target. It has then been converted to the rank, and must
+        first follow the source.
         """
         session = self._session
         modules = with_built(session.protected.modules.values())
@@ -119,7 +120,7 @@ class Promotion:
         assert rank is not None
         if rank != self._rehearsed_rank:
             self._change_rank(reranker, rank)
-            session.tell(CopyStarted())  # state that was copied ahead is another rank's
+            session.tell(CopyStarted())  # any pre-copied state belongs to another rank
         set_rank_environment(rank)
         session.learn_shard()
         session.groups.journal = None
@@ -141,13 +142,14 @@ class Promotion:
         expected = fetch_journal(self._session, rank)
         if own != expected.groups:
             self._session.leave(
-                f"built as rank {old} it has the groups {own}, rank {rank} has {expected.groups}: "
-                "init(symmetric=True) needs the same groups on every rank"
+                f"this spare was built as rank {old} with the groups {own}, but rank {rank} has "
+                f"{expected.groups}: init(symmetric=True) needs the same groups on every rank"
             )
         if _names_of_parameters(self._session) != expected.parameters:
             self._session.leave(
-                f"built as rank {old} it has other parameters than rank {rank}: "
-                "init(symmetric=True) needs the same model on every rank, not the stages of a pipeline"
+                f"this spare was built as rank {old}, whose parameters differ from those of rank "
+                f"{rank}: init(symmetric=True) needs the same model on every rank, not the stages of a "
+                "pipeline"
             )
         set_rank_environment(rank, provisional=True)
         if self._on_rank_change is not None:

@@ -1,8 +1,8 @@
-"""From a failure to the next step: connect, vote, and what the verdict asks of this worker.
+"""Recover from a failure: reconnect, vote, and carry out this worker's part of the recovery plan.
 
-Runs on the user's thread, at a safe point. Any of it may fail or be overtaken by a newer
-generation; then it starts again from the newest one. What to do is the machine's decision; how a
-worker's state looks is `keepstep.trainer.recovery.state_sync`'s affair.
+This runs on the training thread, at a safe point. If a stage fails or a newer generation is announced, it
+restarts with the latest generation. The state machine makes the decisions, and
+`keepstep.trainer.recovery.state_sync` transfers the state.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from keepstep.wire.shared_memory import Phase
 
 
 class Outcome(enum.Enum):
-    """What the user's thread does after recovery."""
+    """How the training thread continues after a recovery."""
 
     REDO = "redo"
     ROLL = "roll"
@@ -62,7 +62,7 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """What a state transfer did."""
+    """The result of a state transfer."""
 
     bytes: int
     seconds: float
@@ -71,14 +71,14 @@ class Copied:
 
 
 def open_fabric(session: Session, generation: Generation) -> None:
-    """Make store and gloo device of `generation`; drops those of the older one."""
+    """Create the store and the fabric of `generation`, replacing those of the previous one."""
     older = session.store
     store = AgentStore(f"g{generation.number}/")
     with session.lock:
         if older is not None:
             older.close()
             session.retired_stores.append(older)  # torch's C++ side may still hold it
-        session.store = store  # from here on a newer generation frees whoever waits for its connection
+        session.store = store  # from here on, a newer generation aborts the connection attempt
         if not session.is_current(generation):
             store.cut()
     store.connect(session.directory.dial_store(generation))
@@ -96,7 +96,7 @@ def open_fabric(session: Session, generation: Generation) -> None:
 
 
 def make_fabric(session: Session) -> GlooFabric:
-    """The inner groups' transport of this process: NCCL beside gloo where the script asked for a GPU."""
+    """Create the transport for inner groups: gloo, plus NCCL if the script uses a GPU."""
     host = session.link.welcome.advertise
     if session.device_type == "cuda":
         return monitored_fabric(session, host)
@@ -104,7 +104,7 @@ def make_fabric(session: Session) -> GlooFabric:
 
 
 def meet(session: Session, generation: Generation) -> None:
-    """Wait for all members and learn where they are. Raises what the store raises."""
+    """Wait for all members and exchange their addresses. Store errors propagate."""
     store, fabric, identity = session.store, session.fabric, session.identity
     assert store is not None
     assert fabric is not None
@@ -140,7 +140,7 @@ def connect_group(session: Session, group: Any) -> None:
             group.backend_options,
         )
     group.connected(inner, session.page.generation)
-    if session.node_gate is None:  # else the agent sees every rank's end
+    if session.node_gate is None:  # on a single node, the agent sees every rank's exit
         session.fabric.watch()
 
 
@@ -154,7 +154,7 @@ def report_inexact(session: Session, reason: str) -> None:
 
 
 def tell_resumed(session: Session, reports: Reports) -> None:
-    """The first committed step of a generation: told to the controller, and stamped in the reports."""
+    """Report the first committed step of a generation to the controller and in the reports file."""
     assert session.rank is not None
     line = {
         "resumed": True,
@@ -169,7 +169,7 @@ def tell_resumed(session: Session, reports: Reports) -> None:
 
 
 class Recovery:
-    """Carries out what the machine queued until training can go on."""
+    """Executes the state machine's queued actions until training can continue."""
 
     def __init__(
         self,
@@ -191,14 +191,15 @@ class Recovery:
         self._serve = serve
         self._connect_s = 0.0
         self._eager_setup = EagerSetup(session)
-        self.in_step = False  # whether a step was begun that is served again now
+        self.in_step = False  # whether the recovery interrupted a step that must be retried
 
     def run(self) -> Outcome:
-        """Recover. Returns how the user's thread goes on; raises Released when everybody has finished."""
+        """Recover, and return how to continue. Raises Released if all ranks have finished."""
         session = self._session
         session.page.enter(Phase.WAITING)
         while True:
-            # Each time: a generation may have been announced between a copy's end and our word of it.
+            # Repeated in each iteration: a generation may be announced between the end of a copy and its
+            # report.
             session.tell(SafePointReached())
             action = session.next_action()
             match action:
@@ -226,12 +227,15 @@ class Recovery:
         return generation
 
     def _attempt(self, work: Callable[..., None], generation: Generation, *arguments: Any) -> bool:
-        """`work(generation, ...)`; a failure is a complaint unless a newer generation explains it."""
+        """Run `work(generation, ...)` and return whether it succeeded.
+
+        A failure is reported, unless a newer generation explains it.
+        """
         session = self._session
         try:
             work(generation, *arguments)
         except UsageError:
-            raise  # the script's fault: trying again would not help
+            raise  # a script error: retrying would not help
         except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
             if isinstance(session.fabric, NcclFabric):
                 session.fabric.check_device()  # no new generation would repair this worker's own GPU
@@ -274,7 +278,7 @@ class Recovery:
         if self._replicas is not None:
             self._replicas.after_rendezvous(session.store)
         ddp.adopt_layouts(session.store)
-        if session.worker in generation.ranks:  # a donor only lends its state
+        if session.worker in generation.ranks:  # a donor only serves its state
             for group in session.groups:
                 connect_group(session, group)
             self._eager_setup.create_communicators(session.store)
@@ -296,7 +300,7 @@ class Recovery:
         for member, told in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
             other = codec.decode(told)
             if not isinstance(other, Vote) or other.worker != member:
-                raise ProtectionError(f"member {member} voted with a {type(other).__name__}")
+                raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
             votes.append(other)
         session.tell(VotesCounted(generation=generation.number, votes=tuple(votes)))
         verdict = session.machine.verdict
@@ -332,4 +336,4 @@ class Recovery:
         )
         report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:
-            session.say("no record of this rank was found: the continuation is not bit for bit")
+            session.say("this rank's per-rank state was not found; training continues, but not bit-exactly")

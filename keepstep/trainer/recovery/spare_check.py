@@ -1,7 +1,7 @@
-"""Whether this process could play a rank: its device multiplies two known matrices, and memory is left.
+"""Check that this worker can run a rank: multiply two known matrices on its device, and measure free memory.
 
-Done before a worker parks, and again when the controller asks. A device that hangs is no reason to hang: the
-work happens on a thread of its own, and a promotion waits for none of it.
+The check runs before a worker becomes idle, and again at the controller's request. It has its own thread, so
+a hung device blocks neither the worker nor a promotion.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
 SIDE = 256
-# Of the products' entries, weighted by their place modulo 97; whole numbers, exact in float32 (and in TF32).
+# The sum of the product's entries, weighted by index modulo 97. All are integers, exact in float32 and TF32.
 KNOWN_SUM = 110_938
 REPETITIONS = 3
 FIRST_DEADLINE_S = 60.0
@@ -33,7 +33,7 @@ UNFIT_WAIT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`trouble` is empty when all was well. `free_bytes`: memory that could still be taken; 0: unknown."""
+    """The result of a check. `problem` is empty if it passed. `free_bytes` is 0 if unknown."""
 
     trouble: str
     free_bytes: int
@@ -41,12 +41,12 @@ class Finding:
 
 
 def look(device: torch.device) -> Finding:
-    """Compute what is known, and see what memory is left. Never raises."""
+    """Run the test computation and measure free memory. Never raises."""
     started_s = time.monotonic()
     try:
         trouble = _missing_gpu(device) or _multiply(device)
         free_bytes = 0 if trouble else _free_bytes(device)
-    except Exception as error:  # whatever a broken device raises is the finding
+    except Exception as error:  # any error from a broken device is the result
         first = (str(error).splitlines() or [""])[0]
         trouble, free_bytes = f"{type(error).__name__}: {first[:300]}", 0
     return Finding(trouble, free_bytes, time.monotonic() - started_s)
@@ -69,7 +69,10 @@ def _multiply(device: torch.device) -> str:
         for _ in range(REPETITIONS):
             found = int(((left @ right).cpu().long() * weights).sum())
             if found != KNOWN_SUM:
-                return f"{device} computes wrongly: a product whose sum is {KNOWN_SUM} came out as {found}"
+                return (
+                    f"{device} computed a wrong result: the test product should sum to {KNOWN_SUM}, got "
+                    f"{found}"
+                )
     return ""
 
 
@@ -90,7 +93,7 @@ def device_of(session: Session) -> torch.device:
 
 
 def held_bytes(device: torch.device) -> int:
-    """Memory that this process holds: of its device where that is a GPU, else of the host."""
+    """Return the memory that this process holds on `device`: reserved GPU memory, or resident host memory."""
     if device.type == "cuda":
         return int(torch.cuda.memory_reserved(device))
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
@@ -98,7 +101,7 @@ def held_bytes(device: torch.device) -> int:
 
 
 class SpareCheck:
-    """The checks of one worker, counted. `faults`: those that a test ordered."""
+    """Runs and counts one worker's checks. `faults` are injected check failures."""
 
     def __init__(self, session: Session, faults: Sequence[CheckFault] = ()) -> None:
         self._session = session
@@ -106,9 +109,9 @@ class SpareCheck:
         self._count = 0
 
     def before_parking(self) -> None:
-        """Report what is found. Returns only when it was good: an unfit worker waits here for its end.
+        """Run and report the first check. If it fails, wait to be killed and never return.
 
-        Where protection only observes it is told, and the worker goes on like any other.
+        In observe mode, a failure is only reported and the worker continues.
         """
         told = threading.Event()
         fit: list[bool] = []
@@ -119,13 +122,15 @@ class SpareCheck:
 
         threading.Thread(target=work, name="keepstep-check", daemon=True).start()
         if not told.wait(FIRST_DEADLINE_S):
-            self._tell(Finding(f"its device gave no result in {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S))
+            self._tell(
+                Finding(f"the device returned no result within {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S)
+            )
         if fit != [True] and not self._session.groups.observing:
             threading.Event().wait(UNFIT_WAIT_S)
-            self._session.leave("its check failed", status=EXIT_CHECK_FAILED)
+            self._session.leave("the device check failed", status=EXIT_CHECK_FAILED)
 
     def again(self) -> None:
-        """Asked by the controller, on the listening thread: answered by a thread, whatever the others do."""
+        """Start another check in a new thread. Called on the listener thread at the controller's request."""
         if not self._session.joined:
             threading.Thread(target=self._look_and_tell, name="keepstep-check", daemon=True).start()
 
@@ -135,14 +140,14 @@ class SpareCheck:
         session = self._session
         for fault in self._faults:
             if fault.strikes(session.worker, session.identity.slot, self._count):
-                finding = Finding(f"a fault was ordered: {fault}", finding.free_bytes, finding.seconds)
+                finding = Finding(f"injected fault: {fault}", finding.free_bytes, finding.seconds)
         self._tell(finding)
         return not finding.trouble
 
     def _tell(self, finding: Finding) -> None:
         session = self._session
         if finding.trouble:
-            session.say(f"cannot play a rank: {finding.trouble}")
+            session.say(f"cannot run a rank: {finding.trouble}")
         session.link.send(
             SpareChecked(
                 worker=session.worker,

@@ -1,8 +1,8 @@
-"""A rank's state on its way: offered by its twins at a step's boundary, received by a replacement.
+"""State transfer in a recovery: replicas offer their state at a step boundary, and a replacement receives it.
 
-Between the boundary and the next update parameters and optimizer state stand still, so a source
-serves from another thread while it computes. A source with GPU state waits instead (`device_transfer`).
-What only the dead rank knew comes from its record.
+Parameters and optimizer state do not change between the boundary and the next update, so a source serves them
+from another thread while it computes. A source with GPU state waits instead (`device_transfer`). Per-rank
+state comes from the lost rank's state record.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class StateExchange:
         self._tls = TlsFiles.from_environment()
 
     def offer(self, action: ServeState, cursor: dict[str, Any] | None, closed_gates: int) -> None:
-        """Let the named targets copy this worker's state, from now until the next update."""
+        """Let the targets in `action` copy this worker's state until the next update."""
         session = self._session
         lineage = action.verdict.lineage
         if lineage is None or session.store is None:
@@ -82,7 +82,9 @@ class StateExchange:
         try:
             if waits:
                 session.store.set(f"waits/{session.worker}", b"1")
-            session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
+            session.store.set(
+                f"serve/{session.worker}", self._server.address
+            )  # targets connect and wait for the offer
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
             session.groups.poison(f"offering state: {error}")
@@ -103,7 +105,9 @@ class StateExchange:
             self._serve_and_wait(manifest, buffers)
 
     def _serve_and_wait(self, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
-        """Waiting delays nobody: the step cannot end before the targets have computed it too."""
+        """Serve GPU state and block. This costs no time: the step cannot end before the targets compute it
+        too.
+        """
         session = self._session
         phase = session.page.phase
         session.page.enter(Phase.WAITING)
@@ -117,7 +121,9 @@ class StateExchange:
             session.page.enter(phase)
 
     def _standing(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
-        """The tensors to offer. Unless this worker `waits`, those that its next step may change are copied."""
+        """Return the tensors to offer. Unless this worker `waits`, those that its next step may change are
+        copied.
+        """
         protected, recorder = self._session.protected, self._recorder
         tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
         buffers = tensors.keys() & protected.buffers().keys()
@@ -129,13 +135,15 @@ class StateExchange:
         }
 
     def withdraw(self) -> None:
-        """The update is about to change everything: serve no longer."""
+        """Stop serving the state, which is about to change."""
         if self._offered is not None and self._server is not None:
             self._server.withdraw(self._offered)
             self._offered, self.offers, self._targets = None, False, ()
 
     def await_copies(self) -> None:
-        """Wait until the targets hold their state (or something newer happens): for a source that ends, or may change it."""
+        """Wait until the targets have their copies or the store is aborted. Call before exiting or changing
+        state.
+        """
         session = self._session
         targets, self._targets = self._targets, ()
         try:
@@ -143,11 +151,11 @@ class StateExchange:
                 assert session.store is not None
                 session.store.get_within(f"copied/{target}", timeout_s(session, "offer"))
         except (ProtectionError, TimeoutError) as error:
-            session.say(f"worker {target} did not say that its copy is complete: {error}")
+            session.say(f"worker {target} did not confirm its copy: {error}")
             self.withdraw()  # the caller may now change the state
 
     def receive(self, action: ReceiveState) -> Copied:
-        """Take the state of the verdict's target. Raises what transfer and store raise."""
+        """Receive the state of the recovery plan's target step. Transfer and store errors propagate."""
         session = self._session
         lineage, store = action.verdict.lineage, session.store
         if lineage is None or store is None:
@@ -155,12 +163,12 @@ class StateExchange:
         started_s = time.monotonic()
         key = f"{session.generation_number}/{lineage.digest}"
         token = session.identity.token
-        own = session.protected.tensors()  # while the sources still describe theirs
+        own = session.protected.tensors()  # overlaps with the sources building their manifests
         limit_s = timeout_s(session, "offer")
         sources = self.replicas.choose_sources(store, action.sources[:MAX_SOURCES], lineage.step, limit_s)
         addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
         if not addresses:
-            raise ProtectionError("the verdict names no source")
+            raise ProtectionError("the recovery plan has no source")
         first = next(iter(addresses.values()))
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
@@ -174,12 +182,12 @@ class StateExchange:
         device_transfer.release_sources(session)
         bit_exact = self._become(manifest, lineage.digest)
         session.tell(CopyCompleted())
-        session.page.step = session.machine.step_count  # its death is one at this step, not at its first
+        session.page.step = session.machine.step_count  # attribute a later failure to this step, not step 0
         store.set(f"copied/{session.worker}", b"1")
         return Copied(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
     def _become(self, manifest: Manifest, lineage: str) -> bool:
-        """Values and record: after this the worker is the rank. False without a fitting record."""
+        """Load the non-tensor values and the state record. Return False if no matching record exists."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
         self._recorder.forget()
@@ -190,7 +198,7 @@ class StateExchange:
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
-            session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
+            session.say(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
             self._stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
@@ -213,10 +221,10 @@ def copy_in_place(
     gradients: dict[str, torch.Tensor] | None = None,
     device_sources: Sequence[int] | None = None,
 ) -> Received:
-    """Copy a state's tensors over this worker's own. Raises what transfer raises, and UsageError.
+    """Receive the tensors of `manifest` into this worker's own. Raises transfer errors and UsageError.
 
-    `own`: the protected tensors, where they are known already. `gradients`: where those go that the manifest names.
-    `device_sources`: in a recovery, the workers that can send over NCCL.
+    `own` are the protected tensors, if already collected. `gradients` are the destinations of the manifest's
+    gradients. `device_sources` are the workers that can send over NCCL in a recovery.
     """
     spec = {tensor.name: (tensor.dtype, tensor.shape) for tensor in manifest.tensors}
     gradients = gradients or {}
@@ -246,7 +254,7 @@ def copy_in_place(
 
 
 def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
-    """What a source's manifest says of its state besides tensors."""
+    """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
     session.protected.modes.give(shared["modes"])
     recorder.gradients.matter = shared["gradients"]

@@ -1,8 +1,8 @@
-"""The worker's line to its agent: one authenticated Unix socket, a thread that listens.
+"""The worker's connection to its agent: an authenticated Unix socket and a listener thread.
 
-When the agent is gone training goes on, and the line is tried again: a restarted agent is told anew what
-its predecessor may not have passed on. After the orphan timeout the process ends, so that nothing is ever
-orphaned. Beyond that it knows nothing of what the messages mean.
+If the agent is lost, training continues while the client reconnects. It then resends the messages that the
+previous agent may not have forwarded. After the orphan timeout the process exits, so that no worker is left
+behind. The client does not otherwise interpret messages.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ HANDSHAKE_TIMEOUT_S = 30.0
 FIRST_BACKOFF_S = 0.05
 LAST_BACKOFF_S = 1.0
 LAST_WORD_TIMEOUT_S = 10.0
-# The newest of each kind is told again to an agent that comes back: whether the one before it had passed it
-# on cannot be known. All of them may be heard twice. Nothing else is kept, so the box is bounded.
+# The latest message of each of these types is resent after a reconnect, because the previous agent may not
+# have forwarded it. All are safe to receive twice. Nothing else is kept, so the buffer is bounded.
 _TOLD_AGAIN = (ReplayLogStored, *TOLD_AGAIN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who this process is, from the environment that its agent set."""
+    """This worker's identity, from the environment that its agent set."""
 
     socket_path: str
     token: str
@@ -56,7 +56,7 @@ class Identity:
 
     @classmethod
     def from_environment(cls) -> Identity:
-        """Raises ProtectionError naming the variable that is missing."""
+        """Read the identity. Raises ProtectionError with the name of a missing variable."""
         try:
             return cls(
                 socket_path=os.environ["KEEPSTEP_SOCKET"],
@@ -74,17 +74,17 @@ class Identity:
             ) from None
 
     def hello(self, role: Any) -> Hello:
-        """The first message on a connection."""
+        """Return the first message to send on a connection."""
         return Hello(
             version=PROTOCOL_VERSION, token=self.token, worker=self.worker, pid=os.getpid(), role=role
         )
 
 
 class Link:
-    """Send from any thread; `on_message` runs on the listening thread.
+    """A connection to the agent. Any thread may send; `on_message` runs on the listener thread.
 
-    `on_orphaned(seconds)` runs there too, when no agent came back in time. Raises ProtectionError when the
-    agent is out of reach or refuses this worker.
+    `on_orphaned(seconds)` also runs there, if no agent returns in time. The constructor raises
+    ProtectionError if the agent is unreachable or rejects this worker.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class Link:
         self._sending = threading.Lock()
         self._told: OrderedDict[type, Any] = OrderedDict()
         self._connected = True
-        self._last_words = 0  # that an agent has heard
+        self._last_words = 0  # exit reasons that an agent has acknowledged
         self._pulse: Pulse | None = None
         try:
             self._socket, first = self._greet()
@@ -112,19 +112,19 @@ class Link:
                 f"the agent at {identity.socket_path} cannot be reached: {error}"
             ) from error
         if isinstance(first, Fenced):
-            raise ProtectionError(f"the agent refused worker {identity.worker}: {first.reason}")
+            raise ProtectionError(f"the agent rejected worker {identity.worker}: {first.reason}")
         if not isinstance(first, Welcome):
             raise ProtectionError("the agent closed the connection: is KEEPSTEP_TOKEN this job's token?")
         self.welcome = first
         self._thread = threading.Thread(target=self._listen, name="keepstep-link", daemon=True)
 
     def start(self) -> None:
-        """Begin to listen, and have the agent feel this process's pulse."""
+        """Start the listener thread and open the liveness sockets."""
         self._thread.start()
         self._pulse = Pulse(self.identity.socket_path, codec.encode(self.identity.hello("pulse")))
 
     def send(self, message: Any) -> bool:
-        """Send one message; False when the agent is gone (its absence is dealt with here)."""
+        """Send one message. Return False if the agent is unreachable; the listener thread reconnects."""
         data = codec.encode(message)
         with self._sending:
             if isinstance(message, _TOLD_AGAIN):
@@ -133,8 +133,9 @@ class Link:
             return self._put(data)
 
     def deliver(self, message: Any) -> bool:
-        """Send the last word of a process that ends. Returns when the agent has it; one that is just restarting
-        is waited for. False when none has heard it in time.
+        """Send this process's exit reason and wait for the acknowledgement, even across an agent restart.
+
+        Returns False on timeout.
         """
         before = self._last_words
         self.send(message)
@@ -142,9 +143,9 @@ class Link:
             return self._answered.wait_for(lambda: self._last_words > before, LAST_WORD_TIMEOUT_S)
 
     def fetch(self, what: Any, rank: int, *, lineage: str = "", timeout_s: float = 30.0) -> Fetched:
-        """Ask the agent for a rank's record or journal. Raises ProtectionError when no answer comes.
+        """Request a rank's state record or replay log from the agent. Raises ProtectionError on timeout.
 
-        Time without an agent does not count: the orphan timeout bounds it.
+        Time without an agent does not count towards `timeout_s`. The orphan timeout bounds it.
         """
         number = next(self._requests)
         question = Fetch(request=number, what=what, rank=rank, lineage=lineage)
@@ -170,7 +171,7 @@ class Link:
     # ---- the connection -------------------------------------------------------------------------
 
     def _greet(self) -> tuple[socket.socket, Any]:
-        """A new connection and the agent's first word on it (None: it closed). Raises OSError, WireError."""
+        """Return a new connection and the agent's first message (None on EOF). Raises OSError, WireError."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.settimeout(HANDSHAKE_TIMEOUT_S)
@@ -195,14 +196,14 @@ class Link:
             self._hear_all()
             lost_s = time.monotonic()
             self._set_connected(False)
-            # A later agent may mean it otherwise; the one that has gone set the limit.
+            # Use the lost agent's timeout. A later agent may set a different one.
             limit_s = self.welcome.orphan_timeout_s
             if not self._come_back(lost_s + limit_s):
                 self._on_orphaned(limit_s)
                 return
 
     def _hear_all(self) -> None:
-        """Until the connection ends, whatever the reason: an agent that sends rubbish is no agent."""
+        """Dispatch messages until the connection ends. A malformed message counts as a lost connection."""
         try:
             while (frame := framing.recv_frame(self._socket)) is not None:
                 self._hear(codec.decode(frame))
@@ -217,12 +218,12 @@ class Link:
             if isinstance(message, ExitReasonReceived):
                 self._last_words += 1
                 self._answered.notify_all()
-            elif message.request in self._unanswered:  # asked twice, it may be answered twice
-                self._answers.setdefault(message.request, message)  # one that was asked again has two
+            elif message.request in self._unanswered:  # a resent request may be answered twice
+                self._answers.setdefault(message.request, message)  # keep the first reply
                 self._answered.notify_all()
 
     def _come_back(self, deadline_s: float) -> bool:
-        """Connect again and say what may have been lost; False when nobody was there until the deadline."""
+        """Reconnect and resend messages that may have been lost. Return False if the deadline passes first."""
         backoff_s = FIRST_BACKOFF_S
         while (left_s := deadline_s - time.monotonic()) > 0:
             time.sleep(min(backoff_s, left_s))

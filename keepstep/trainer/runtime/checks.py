@@ -1,6 +1,6 @@
-"""Checks of this rank on itself: what fails is told to the controller, which ends protection, never training.
+"""A rank's self-checks. A failed check is reported to the controller, and ends protection but not training.
 
-It does not know what a failing check means for the job: see `keepstep.core.recovery.protection`.
+See `keepstep.core.recovery.protection` for the effect on the job.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.core.recovery.protection import SCRIPT
 from keepstep.errors import UsageError
 
-# How often a check must have held in a row before it is believed again.
+# Consecutive successes after which a failed check counts as passed again.
 HELD_BEFORE_PASSED = 10
 # Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
 LAST_REJECTED_STEP = 3
 
 
 class Checks:
-    """What fails at this moment. `send` takes the event for the controller, `say` one line for the log."""
+    """Tracks the failing checks. `send` takes an event for the controller, and `say` a log line."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class Checks:
         self._worker = worker
         self._send = send
         self._say = say
-        self._held: dict[str, int] = {}  # check that fails -> how often it held since
+        self._held: dict[str, int] = {}  # failing check -> consecutive successes since
         self.on_disabled: Callable[[], None] = lambda: None
 
     @property
@@ -57,19 +57,19 @@ class Checks:
         return bool(self._held)
 
     def failed(self, check: str, reason: str, step: int) -> None:
-        """Told once, until it passes."""
+        """Record a failure. It is reported only once until the check passes."""
         if check not in self._held:
-            self._say(f"not protected any more: {reason}")
+            self._say(f"no longer protected: {reason}")
             self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))
         self._held[check] = 0
 
     def held(self, check: str) -> None:
-        """It held this time; call only while something fails."""
+        """Count one success of `check`. Only needs to be called while a check is failing."""
         if check not in self._held:
             return
         self._held[check] += 1
         if self._held[check] >= HELD_BEFORE_PASSED:
-            self._say(f"its {check} is kept again")
+            self._say(f"the {check} check passes again")
             self.passed(check)
 
     def passed(self, check: str) -> None:

@@ -29,7 +29,7 @@ def resolve_backend(backend: str | None) -> str | None:
 
 
 def local_cuda_device() -> torch.device:
-    """The GPU that LOCAL_RANK selects."""
+    """Return the GPU that LOCAL_RANK selects."""
     return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
 
 

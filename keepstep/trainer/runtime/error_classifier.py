@@ -1,7 +1,7 @@
-"""Whose fault an exception is: a lost peer's, the machine's, or the script's own.
+"""Classify an exception as caused by a lost peer, the hardware or the script.
 
-A table, because at three in the morning one wants to know why: CUDA, NCCL and I/O errors go to the
-hardware, a broken connection of gloo to the peer, everything else is the script's.
+The rules are explicit patterns, so that a classification is easy to explain. CUDA, NCCL and I/O errors are
+hardware errors, a broken gloo connection means a lost peer, and everything else is a script error.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODE
 HARDWARE_TEXT = re.compile(
     r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|uncorrectable ECC|device-side assert|a kernel is stuck", re.I
 )
-# An assertion inside a kernel is the script's index error, and running out of memory its batch size.
+# A device-side assert is an index error in the script, and out-of-memory means its batch is too large.
 SCRIPT_TEXT = re.compile(r"device-side assert|out of memory", re.I)
 # What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
 AFTER_ABORT_TEXT = re.compile(r"device-side assert|illegal memory access|launch failure|peer", re.I)
@@ -27,17 +27,17 @@ ARGUMENT_TEXT = re.compile(
     r"|Split sizes doesn't match|Number of tensor splits|Tensor's dim 0 does not divide|Tensors must be contiguous"
 )
 
-# gloo says where in its own sources it was, and wishes good luck.
+# The source location and the generic advice that gloo adds to its errors.
 GLOO_DECORATION = re.compile(r"\[/\S+:\d+\] |\. This is typically caused by.*", re.S)
 
 
 def in_brief(reason: str) -> str:
-    """A failed collective's reason without what helps nobody who reads it at night."""
+    """Strip gloo's source location and generic advice from an error message."""
     return GLOO_DECORATION.sub("", reason)
 
 
 def lost_peer(error: BaseException) -> str | None:
-    """Why `error` means that a peer was lost, or None."""
+    """Return the first line of `error` if it indicates a lost peer, else None."""
     if isinstance(error, RuntimeError) and PEER_TEXT.search(str(error)):
         return str(error).splitlines()[0][:200]
     return None
@@ -49,7 +49,7 @@ def is_invalid_argument(error: BaseException) -> bool:
 
 
 def is_hardware(error: BaseException) -> bool:
-    """Whether the table sends `error` to the machine."""
+    """Return whether `error` indicates a hardware fault."""
     if isinstance(error, OSError):
         return error.errno in HARDWARE_ERRNO
     text = str(error)

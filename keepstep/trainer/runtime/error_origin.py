@@ -12,7 +12,7 @@ import torch
 
 import keepstep
 
-# These run a call or an object of the script on its behalf: what they raise is raised without Keepstep too.
+# These forward a call for the script, so their exceptions would also be raised without Keepstep.
 _FORWARDING_MODULES = frozenset({"process_group", "work", "ddp", "nccl", "passthrough"})
 _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
@@ -25,7 +25,7 @@ _STDLIB = os.path.dirname(os.__file__) + os.sep
 
 
 def script_location(trace: TracebackType | None) -> str:
-    """The innermost frame outside Keepstep, PyTorch and the standard library, as file:line."""
+    """Return the innermost frame outside Keepstep, PyTorch and the standard library, as file:line."""
     return _first_script_frame(reversed(list(traceback.walk_tb(trace))))
 
 

@@ -1,8 +1,8 @@
-"""How this process ended, left in its page for an agent that was not there to be told by the kernel.
+"""Record the exit status in the shared-memory segment, for an agent that cannot get it from the kernel.
 
-Python tells nobody with which status it exits (`raise SystemExit(3)` passes no hook), but the C library
-does: functions registered by `on_exit` receive it. One of the library's own, `putw`, writes it where the
-page keeps it, after the interpreter is gone. What ends by a signal writes nothing.
+Python has no hook that sees the exit status (`raise SystemExit(3)` bypasses them all), but the C library
+passes it to `on_exit` handlers. The handler here is libc's own `putw`, which writes the status into the
+segment after the interpreter has shut down. A process killed by a signal writes nothing.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import os
 from keepstep.wire.shared_memory import EXIT_STATUS_AT
 
 _UNBUFFERED = 2
-_file: ctypes.c_void_p | None = None  # this process's page, open where the status belongs
+_file: ctypes.c_void_p | None = None  # the segment's file, positioned at the exit status
 
 
 def leave_status(page_path: str) -> bool:
-    """From now on an orderly exit, whatever its way, writes its status. False where that is not possible."""
+    """Make every normal exit write its status to the segment. Return False if that is not possible."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "on_exit") or not hasattr(libc, "putw"):
         return False  # not glibc: the status stays unknown
@@ -37,7 +37,7 @@ def leave_status(page_path: str) -> bool:
     _file = ctypes.c_void_p(file)
 
     def forget_in_child() -> None:
-        """A forked child inherits the handler, and its end is not this worker's."""
+        """Discard the write in a forked child, which inherits the handler but is not the worker."""
         nothing = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
         os.dup2(nothing, descriptor, inheritable=False)
         os.close(nothing)
@@ -47,6 +47,6 @@ def leave_status(page_path: str) -> bool:
 
 
 def leave_early(status: int) -> None:
-    """Write it now, in the same way: `os._exit` calls none of the C library's functions."""
+    """Write `status` now. Call this before `os._exit`, which skips the C library's exit handlers."""
     if _file is not None:
         ctypes.CDLL(None).putw(status, _file)

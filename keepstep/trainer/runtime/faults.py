@@ -1,7 +1,7 @@
-"""Carries out ordered faults inside the worker, at exact places of a step (tests, `keepstep prove`).
+"""Inject faults at exact points of a step, for tests and `keepstep prove`.
 
-The vocabulary is `keepstep.core.faults`; KEEPSTEP_FAULTS holds a JSON list of them. Each fault
-happens once in a job: a marker in the run directory tells the replacement.
+KEEPSTEP_FAULTS holds a JSON list of faults as defined in `keepstep.core.faults`. Each fault fires once per
+job: a marker file in the run directory keeps the replacement from repeating it.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ def read_faults(text: str) -> list[Fault]:
 
 
 def read_check_faults(text: str) -> list[CheckFault]:
-    """Those of KEEPSTEP_FAULTS that make a spare's check fail."""
+    """Parse the entries of KEEPSTEP_FAULTS that make a spare check fail."""
     entries = json.loads(text or "[]")
     return [parse_check_fault(e) for e in entries if isinstance(e, str) and is_check_fault(e)]
 
 
 class Faults:
-    """The faults ordered for this job, and the places where they strike."""
+    """The faults configured for this job, and their injection points."""
 
     def __init__(self, faults: list[Fault], marks: Path, session: Session) -> None:
         self._faults = list(enumerate(faults))
-        self.ordered = bool(faults)  # a step without faults looks here, and calls nothing
+        self.ordered = bool(faults)  # checked by callers, so that steps without faults make no calls
         self._marks = marks
         self._session = session
         self._random = random.Random(os.environ.get("KEEPSTEP_FAULT_SEED", str(os.getpid())))
@@ -71,12 +71,12 @@ class Faults:
 
     @classmethod
     def from_environment(cls, session: Session) -> Faults:
-        """No KEEPSTEP_FAULTS: no faults, and no cost."""
+        """Read the faults from KEEPSTEP_FAULTS. There are none if it is unset."""
         faults = read_faults(os.environ.get("KEEPSTEP_FAULTS", ""))
         return cls(faults, Path(session.identity.run_dir) / "faults", session)
 
     def at(self, place: str) -> None:
-        """Strike when a fault is ordered for this rank, this step and this place."""
+        """Inject any fault configured for this rank and step at `place`."""
         if not self.ordered:
             return
         for number, fault in self._due(at_target=place.startswith("transfer")):
@@ -84,7 +84,10 @@ class Faults:
                 self._strike(number, fault)
 
     def as_source(self, chunks: int) -> None:
-        """A target was sent so many chunks of this rank's state. The first one comes from whoever is to die of it."""
+        """Inject `transfer_source` faults, after `chunks` chunks of state were sent to a target.
+
+        Before their first chunk, other sources wait, so that the source with the fault gets to send one.
+        """
         if chunks:
             self.at("transfer_source")
             return
@@ -96,7 +99,7 @@ class Faults:
                     time.sleep(0.001)
 
     def miss_gate(self) -> None:
-        """Where that is ordered: stand at the passed gate as if it were not, until the groups are cut."""
+        """Inject a `miss` fault: stay in a passed commit barrier until the groups are aborted."""
         for number, fault in self._due():
             if fault.kind == "miss" and self._claim(number):
                 until_s = time.monotonic() + MISS_LIMIT_S
@@ -104,7 +107,7 @@ class Faults:
                     time.sleep(0.001)
 
     def begin_block(self) -> None:
-        """Arm the faults that strike in the middle of forward or backward, or at a random moment."""
+        """Arm the faults that fire during forward or backward, or at a random time."""
         self._block_began_s = time.monotonic()
         for number, fault in self._due():
             if fault.at == "random" and self._claim(number):
@@ -115,18 +118,18 @@ class Faults:
                 self._in_backward(number, fault)
 
     def begin_update(self) -> None:
-        """Arm the faults that strike while the optimizer works: it has changed some parameters, and others not."""
+        """Arm the faults that fire when the optimizer has updated only some of the parameters."""
         for number, fault in self._due():
             if fault.at == "update":
                 self._update = _InUpdate(functools.partial(self._strike, number, fault))
                 self._update.__enter__()
 
     def note_block_time(self) -> None:
-        """How long a block takes: a random fault strikes within it (a recovery is no block's time)."""
+        """Update the block duration used for random faults. The cap keeps a recovery from inflating it."""
         self._block_s = min(time.monotonic() - self._block_began_s, 2 * self._block_s)
 
     def _due(self, *, at_target: bool = False) -> list[tuple[int, Fault]]:
-        """The faults for this rank and step; `at_target`: the step is the verdict's, not yet one's own."""
+        """Return the faults for this rank and step. With `at_target`, use the recovery plan's step."""
         session = self._session
         if not session.live:
             return []
@@ -158,7 +161,7 @@ class Faults:
         timer.start()
 
     def _in_backward(self, number: int, fault: Fault) -> None:
-        """Strike when the gradient of the second tensor arrives. Hooks on tensors leave the graph alone."""
+        """Inject the fault when the second gradient is computed. Tensor hooks do not alter the graph."""
         seen = 0
 
         def arrived(_: torch.Tensor) -> None:
@@ -178,7 +181,7 @@ class Faults:
         self._hooks.append(register_module_forward_hook(lambda module, inputs, output: work(output)))
 
     def end_block(self) -> None:
-        """Take the hooks away again."""
+        """Remove the hooks."""
         while self._hooks:
             self._hooks.pop().remove()
         if self._update is not None:  # the step was skipped: nothing was updated
@@ -187,7 +190,7 @@ class Faults:
 
 
 class _InUpdate(TorchFunctionMode):
-    """Calls `work` when an operation has written to a parameter (its name ends with one underscore)."""
+    """Calls `work` after an in-place operation (a name with one trailing underscore) on a parameter."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__()

@@ -1,7 +1,8 @@
-"""How a forked worker ends: what its script made is ended as Python would, what it was forked with is left to the system.
+"""Fast exit for a forked worker: finalize the script's objects, and skip those inherited from the fork
+server.
 
-Before it exits, Python takes every module apart. For torch that is half a second of work, and a private copy of each page
-that it touches. `multiprocessing` ends the processes that it forks in the same way.
+Python tears down every module at exit. For torch that takes half a second, and copies every shared page that
+it touches. `multiprocessing` ends its forked processes in the same way.
 """
 
 from __future__ import annotations
@@ -24,16 +25,18 @@ _WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def keep_inherited() -> frozenset[str]:
-    """Before the fork: what is there by now is not taken apart at a worker's end. Returns its modules' names."""
+    """Exclude everything loaded so far from a worker's teardown, and return the module names. Call before
+    forking.
+    """
     for finalizer in list(getattr(weakref.finalize, "_registry", ())):
         finalizer.atexit = False
     return frozenset(sys.modules)
 
 
 def work_and_end(work: Callable[[], None], inherited: Collection[str]) -> NoReturn:
-    """Do a script's work, then end this process with its exit code.
+    """Run `work`, then exit the process with its exit code.
 
-    An exception beyond SystemExit is raised on: it ends the process in Python's own way.
+    Exceptions other than SystemExit propagate, and end the process through Python's normal shutdown.
     """
     code = 0
     try:
@@ -42,8 +45,8 @@ def work_and_end(work: Callable[[], None], inherited: Collection[str]) -> NoRetu
         code = _exit_code(end)
     threading._shutdown()  # type: ignore[attr-defined]  # waits for all threads but daemons
     atexit._run_exitfuncs()
-    threading.excepthook = lambda _: None  # a daemon finds its module gone, as at any exit
-    # By type: isinstance would ask strangers' proxies for their class.
+    threading.excepthook = lambda _: None  # daemon threads may find their modules gone, as at any exit
+    # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
     _write_out([thing for thing in gc.get_objects() if type(thing) in _WRITERS])
     _take_apart(inherited)
     _write_out((sys.stdout, sys.stderr))  # __del__ may have printed
@@ -59,22 +62,23 @@ def _exit_code(end: SystemExit) -> int:
 
 
 def _write_out(files: Iterable[Any]) -> None:
-    """Whatever is still open. A collection may close what lies below a text file before the text is written."""
+    """Flush open files. Garbage collection may close a text file's buffer before the text is written."""
     for file in files:
         with contextlib.suppress(OSError, ValueError, AttributeError):
             file.flush()
 
 
 def _take_apart(inherited: Collection[str]) -> None:
-    """The modules of the script, so that each `__del__` is called.
+    """Tear down the script's modules, so that every `__del__` runs.
 
-    First they only leave `sys.modules`: finalizers still find their globals. Who is held elsewhere is emptied then.
+    They are first only removed from `sys.modules`, so that finalizers still find their globals. Modules that
+    are still referenced afterwards are cleared.
     """
     own = [name for name in sys.modules if name.partition(".")[0] not in inherited]
     left: list[weakref.ref[ModuleType]] = []
     for name in (*own, "__main__"):
         thing = sys.modules.pop(name)
-        if issubclass(type(thing), ModuleType):  # cffi's libraries are none
+        if issubclass(type(thing), ModuleType):  # cffi libraries are not modules
             left.append(weakref.ref(thing))
     del thing
     gc.collect()

@@ -1,8 +1,9 @@
-"""Connections to the agent that end in the very moment in which this process is killed.
+"""Liveness sockets: connections to the agent that close as soon as this process is killed.
 
-The kernel first frees a dead process's memory, at 0.15 s a gigabyte, and only then closes its files and tells who waits for
-it. So a thread has a table of descriptors of its own, with such a connection in it and nothing else: of a killed process the
-threads end at once, and with each what only it had open. The last of them frees the memory before; hence two such threads.
+The kernel frees a dead process's memory, at about 0.15 s per GB, before it closes its files and notifies its
+parent. To signal death sooner, a thread holds a connection in a private descriptor table. Threads of a killed
+process exit at once and close their private descriptors. Only the last thread frees the memory first, so
+there are two such threads.
 """
 
 from __future__ import annotations
@@ -16,14 +17,18 @@ import threading
 from keepstep.wire import framing
 
 RETRY_S = 1.0
-_CLOSE_RANGE, _UNSHARE = 436, 2  # the same number on every architecture: Linux 5.9
+_CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every architecture
 _ALL = 0xFFFFFFFF
 
 
 class Pulse:
-    """Held from now on, for as long as this process lives. Where the kernel cannot, the agent hears of its end later.
+    """Holds the liveness sockets for the life of the process.
 
-    `agent`: the path of its socket; `hello`: the first message, encoded.
+    Without kernel support there are none, and the agent detects the exit later.
+
+    Args:
+        agent: Path of the agent's socket.
+        hello: The encoded first message.
     """
 
     def __init__(self, agent: str, hello: bytes) -> None:
@@ -33,7 +38,7 @@ class Pulse:
             threading.Thread(target=self._hold, name="keepstep-pulse", daemon=True).start()
 
     def agent_is_back(self) -> None:
-        """A new agent listens: it wants a pulse as well, and need not wait for the next attempt."""
+        """Reconnect to a restarted agent now, instead of at the next retry."""
         with self._returned:
             self._returned.notify_all()
 
@@ -53,7 +58,11 @@ class Pulse:
 
 
 def _connected(agent: str, hello: bytes) -> int:
-    """A mere number: an object could be collected elsewhere, in a forked process too, and close a stranger's descriptor."""
+    """Connect and return a raw descriptor.
+
+    A socket object could be garbage-collected in another thread or a forked child, and close an unrelated
+    descriptor.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.connect(agent)
         framing.send_frame(connection, hello)

@@ -17,7 +17,7 @@ OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*", "dxg")
 
 
 def cuda_devices() -> tuple[str, ...]:
-    """The visible CUDA devices in order, found without initializing CUDA."""
+    """Return the visible CUDA devices in order, without initializing CUDA."""
     named = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))
     if named is not None:
         return named
@@ -40,7 +40,7 @@ def device_order_is_fixed() -> bool:
 
 
 def reordered(devices: Sequence[str], slot: int, local_rank: int) -> list[str] | None:
-    """`devices` with the slot's device at index `local_rank`; None if either index has no device."""
+    """Return `devices` with the slot's device at index `local_rank`, or None if either index has no device."""
     if max(slot, local_rank) >= len(devices):
         return None
     order = list(devices)

@@ -1,7 +1,7 @@
-"""What the script prints once the disk under its logs is full: the lines are lost, the training is not.
+"""Drop the script's output when the log disk is full, instead of failing the training.
 
-Under `keepstep run` stdout and stderr are files of the run directory, and a print() that finds no room would end
-the script in mid-step. How much was lost is written where it is missing, as soon as there is room again.
+Under `keepstep run`, stdout and stderr are files in the run directory, so print() would raise on a full disk.
+Once there is space again, a line in the log states how many bytes were lost.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class _LossyFile(io.FileIO):
-    """Takes everything; what does not fit is counted."""
+    """A file that drops and counts the bytes that do not fit on the disk."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor, "w", closefd=False)
@@ -41,7 +41,9 @@ class _LossyFile(io.FileIO):
 
 
 def outlive_full_disk() -> None:
-    """From now on print() does not fail for want of room. Streams that are no files, or the script's own, stay."""
+    """Make stdout and stderr tolerate a full disk, unless they are not regular files or the script replaced
+    them.
+    """
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)
         if old is not getattr(sys, f"__{name}__") or not isinstance(old, io.TextIOWrapper):

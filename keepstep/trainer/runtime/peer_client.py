@@ -1,8 +1,8 @@
-"""Where the agents of other nodes are, and how this worker connects to one of them.
+"""Addresses of other nodes' agents, and connections from this worker to them.
 
-The newest announcement tells the addresses. A connection is made by a dialler, which shows every socket to
-its owner *before* it blocks, so that another thread can cut it at any moment. Both sides prove the job's
-token (`keepstep.wire.auth`); TLS lies beneath it where the session has a context for it.
+The addresses come from the latest announcement. A dial function passes each socket to its owner before
+blocking on it, so that another thread can abort it at any time. Both sides authenticate with the job's token
+(`keepstep.wire.auth`), over TLS if it is configured.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelc
 
 CONNECT_TIMEOUT_S = 10.0
 
-Own = Callable[[socket.socket], None]  # told of each socket before anything blocks on it
+Own = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
 Dial = Callable[[Own], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One other node's agent."""
+    """The name and address of another node's agent."""
 
     node: str
     address: str
 
 
 class Directory:
-    """What the newest announcement says about the other nodes. Read and written from any thread."""
+    """The other nodes, according to the latest announcement. Safe to use from any thread."""
 
     def __init__(self, identity: Identity, tls: ssl.SSLContext | None = None) -> None:
         self._identity = identity
@@ -46,34 +46,38 @@ class Directory:
         self._keepers: Mapping[str, str] = {}
 
     def note(self, announce: Announce) -> None:
-        """A later word about the same generation counts as well: an agent may have moved to another port."""
+        """Apply an announcement, even a repeated one for the same generation: an agent's port may have
+        changed.
+        """
         if announce.generation.number >= self._number:
             self._number = announce.generation.number
             self._peers, self._keepers = announce.peers, announce.keepers
 
     @property
     def keeper(self) -> Route | None:
-        """Whose agent keeps this worker's records; None when no other node does."""
+        """The backup node for this worker's per-rank state, or None if there is none."""
         node = self._keepers.get(self._identity.node, "")
         address = self._peers.get(node, "")
         return Route(node, address) if address and node != self._identity.node else None
 
     def dial_store(self, generation: Generation) -> Dial:
-        """How to reach the store of a generation: over this node's own agent, or that of the node it names."""
+        """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
         identity, node = self._identity, generation.store
         if node in ("", identity.node):
             return lambda own: _dial_own_agent(identity, own)
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(
-                f"generation {generation.number} keeps its store on {node}, and nobody said where that is"
+                f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
         return lambda own: self.dial(Route(node, address), "store", own)
 
     def dial(
         self, route: Route, role: Literal["store", "keep"], own: Own, timeout_s: float = CONNECT_TIMEOUT_S
     ) -> socket.socket:
-        """An authenticated connection to another node's agent. Raises OSError, ProtectionError or WireError."""
+        """Open an authenticated connection to another node's agent. Raises OSError, ProtectionError,
+        WireError.
+        """
         identity = self._identity
         host, port = parse_address(route.address)
         family, kind, protocol, _, remote = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -102,12 +106,12 @@ class Directory:
 
 
 def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
-    """The caller's half of the handshake. Raises WireError (no such agent) or ProtectionError (refused)."""
+    """Run the client side of the handshake. Raises WireError (bad peer) or ProtectionError (rejected)."""
     banner = b""
     while len(banner) < auth.BANNER_BYTES:
         part = sock.recv(auth.BANNER_BYTES - len(banner))
         if not part:
-            raise WireError("who answers there closed the connection at once")
+            raise WireError("the peer closed the connection before the handshake")
         banner += part
     auth.check_banner(banner)
     greeting = auth.greet(token, banner, codec.encode(hello))
@@ -117,9 +121,9 @@ def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
         raise WireError("the agent closed the connection: does it have this job's token?")
     message = codec.decode(auth.message_of(token, banner, greeting, answer))
     if isinstance(message, Fenced):
-        raise ProtectionError(f"the agent refused worker {hello.worker}: {message.reason}")
+        raise ProtectionError(f"the agent rejected worker {hello.worker}: {message.reason}")
     if not isinstance(message, PeerWelcome):
-        raise WireError(f"{type(message).__name__} is no answer to a hello")
+        raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
 
 
 def _dial_own_agent(identity: Identity, own: Own) -> socket.socket:

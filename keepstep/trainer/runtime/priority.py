@@ -1,14 +1,13 @@
-"""A target that prepares itself stands back: it must not take the processor from those who train.
+"""CPU scheduling for migration targets and for gloo's threads.
 
-It lowers its priority where it may raise it again, which the kernel allows to few; elsewhere it keeps to one core.
-Threads and processes inherit either, so whatever it has started meanwhile comes forward with it. Where Linux shares
-the processor among sessions first (sched(7), autogroup), a priority counts within its own session only: every worker
-has one, whose weight anybody may lower and restore.
+A target that is preparing must not take CPU time from the training ranks. It lowers its priority if it has
+the privilege to raise it again, and otherwise pins itself to one core. New threads and processes inherit
+either setting, so they are restored too. With autogroup (sched(7)), a priority only counts within a session.
+Every worker has its own session, whose nice value any user may change and restore.
 
-Threads that take the core from nobody when they wake (sched(7), SCHED_BATCH), with the same share of it as ever.
-
-gloo's threads wake each other many times in one collective. Where every core is busy, a step is shorter when whoever
-wakes another may finish first; where one is idle, the woken thread goes there anyway.
+gloo's threads run under SCHED_BATCH, so they get the same CPU share but do not preempt others on wakeup. They
+wake each other many times per collective. If all cores are busy, a step is faster when the waking thread can
+finish first. If a core is idle, the woken thread runs there anyway.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-BACK = 5  # a third of the weight of those who train: where cores are few it must still get ready
+BACK = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")
 INSISTS_S, PAUSE_S = (
     10.0,
     0.05,
-)  # the kernel takes such a word from ordinary users ten times a second, of all together
-PASSES = 5  # over all threads: one that starts another may be found before that one
+)  # unprivileged autogroup writes are limited to ten per second, system-wide
+PASSES = 5  # over all threads, since new ones may start during a pass
 
 
 class _Bound(NamedTuple):
-    """A property of each thread, by thread id, and its value before and meanwhile."""
+    """A per-thread scheduling setting: accessors by thread id, and its original and lowered values."""
 
     read: Callable[[int], Any]
     write: Callable[[int, Any], None]
@@ -41,11 +40,11 @@ class _Bound(NamedTuple):
 
 
 _bound: _Bound | None = None
-_weight = 0  # of the session, as it should be: a nice value
+_weight = 0  # the desired nice value of the session
 
 
 def step_back() -> None:
-    """This process and its children yield to others from now on."""
+    """Lower the CPU priority of this process and its children."""
     global _bound
     if _bound is None:
         _bound = _lower_priority() if _may_come_forward() else _one_core()
@@ -54,7 +53,7 @@ def step_back() -> None:
 
 
 def step_forward() -> None:
-    """As it was before `step_back`, whatever has been started since."""
+    """Undo `deprioritize`, including for threads and processes started since."""
     global _bound
     bound, _bound = _bound, None
     if bound is not None:
@@ -63,9 +62,9 @@ def step_forward() -> None:
 
 
 def _weigh_session(nice: int) -> None:
-    """At once or, where the kernel wants a pause first, a moment later; nobody waits for it."""
+    """Set the session's nice value. If the kernel rate-limits the write, retry in the background."""
     global _weight
-    if os.getsid(0) == os.getpid():  # else it is not this worker's own
+    if os.getsid(0) == os.getpid():  # otherwise the session is shared with other processes
         _weight = nice
         if not _written(nice):
             threading.Thread(target=_insist, args=(nice,), name="keepstep-niceness", daemon=True).start()
@@ -77,7 +76,7 @@ def _written(nice: int) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        pass  # this kernel has no such thing
+        pass  # no autogroup support
     return True
 
 
@@ -101,7 +100,7 @@ def _one_core() -> _Bound:
 
 
 def _may_come_forward() -> bool:
-    """Found out on a thread of its own, since a thread's priority is its own."""
+    """Return whether a lowered priority can be raised again. Tested on a temporary thread."""
     allowed = [False]
 
     def attempt() -> None:
@@ -118,11 +117,11 @@ def _may_come_forward() -> bool:
 
 
 def _change(bound: _Bound, old: Any, new: Any) -> None:
-    """Who has another value than `old` has it for reasons of its own."""
+    """Change the setting from `old` to `new` in all threads. Threads with any other value keep it."""
     for _ in range(PASSES if old != new else 0):
         changed = False
         for thread in _threads("self"):
-            with contextlib.suppress(OSError):  # it has ended
+            with contextlib.suppress(OSError):  # the thread has exited
                 if bound.read(thread) == old:
                     bound.write(thread, new)
                     changed = True
@@ -131,7 +130,7 @@ def _change(bound: _Bound, old: Any, new: Any) -> None:
 
 
 def _threads(process: str) -> Iterator[int]:
-    """The threads of a process and of all its descendants."""
+    """Yield the thread ids of a process and all its descendants."""
     with contextlib.suppress(OSError):
         for task in list(Path("/proc", process, "task").iterdir()):
             yield int(task.name)
@@ -141,7 +140,7 @@ def _threads(process: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def batch_threads() -> Iterator[None]:
-    """Threads that the caller starts in here are such, by inheritance. A policy that the user has chosen stays."""
+    """Make threads started in this block inherit SCHED_BATCH, unless the user has chosen a policy."""
     with contextlib.ExitStack() as back:
         with contextlib.suppress(OSError):  # a sandbox may forbid it
             if os.sched_getscheduler(0) == os.SCHED_OTHER:

@@ -46,7 +46,7 @@ class _PendingRank:
         self._lock = threading.RLock()
 
     def before_read(self, name: str) -> None:
-        """Return once the script may see the variable."""
+        """Block until the script may read the variable."""
         if name == "LOCAL_RANK" and self._local_rank_is_fixed():
             return
         if os.getpid() != self._pid:
@@ -63,7 +63,7 @@ class _PendingRank:
                 self.finalize(self.provisional)
 
     def finalize(self, rank: int) -> None:
-        """Set all variables for good."""
+        """Set all variables to their final values."""
         if self.final is not None:
             return
         _export(rank)
@@ -166,7 +166,7 @@ def _ranks_per_node() -> int:
 
 
 def _export(rank: int) -> None:
-    """GROUP_RANK is the node on which the rank started, wherever it runs now."""
+    """Set the variables. GROUP_RANK is the node on which the rank started, wherever it runs now."""
     os.environ.update(RANK=str(rank), ROLE_RANK=str(rank), GROUP_RANK=str(rank // _ranks_per_node()))
 
 
@@ -202,7 +202,7 @@ def recording_rank_reads() -> Iterator[set[str]]:
 
 
 def enter_init(session: Session) -> None:
-    """Called first in `keepstep.init()`: from here on the session knows this worker's rank."""
+    """Attach the session, which provides the rank from here on. Called early in `keepstep.init()`."""
     # torchrun's default makes NCCL kill the process when a peer fails, which would prevent recovery.
     defaulted = os.environ.pop("KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT", None)
     if defaulted and os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") == defaulted:
@@ -236,6 +236,6 @@ def set_rank_environment(rank: int, *, provisional: bool = False) -> None:
 
 
 def exit_if_child_read_rank(session: Session) -> None:
-    """Called before a hot spare reports that it is ready."""
+    """Exit if a child process has read a rank variable. Called before a hot spare reports that it is ready."""
     if _pending is not None and _pending.read_by_child[0]:
         _exit_as_spare(session, "a rank variable in a child process")

@@ -12,14 +12,14 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
-CANNOT_OPEN = 2  # what Python itself exits with when there is no such script
+CANNOT_OPEN = 2  # Python's own exit code for a missing script
 
 _PR_SET_MM, _PR_SET_MM_MAP = 35, 14
 _MAP_FIELDS = (
     *("start_code", "end_code", "start_data", "end_data", "start_brk", "brk", "start_stack"),
     *("arg_start", "arg_end", "env_start", "env_end", "auxv"),
 )
-_shown: Any = None  # the kernel reads it for as long as the process lives
+_shown: Any = None  # kept alive: the kernel reads it for the life of the process
 
 
 class _MemoryMap(ctypes.Structure):
@@ -33,7 +33,7 @@ class _MemoryMap(ctypes.Structure):
 
 
 def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Have /proc/self/cmdline and environ say these, as after an exec. Raises OSError."""
+    """Set /proc/self/cmdline and /proc/self/environ, as an exec would. Raises OSError."""
     global _shown
     with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
         fields = file.read().rpartition(")")[2].split()
@@ -43,7 +43,7 @@ def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
     start = ctypes.addressof(shown)
     libc = ctypes.CDLL(None, use_errno=True)
     libc.sbrk.restype, libc.sbrk.argtypes = ctypes.c_void_p, [ctypes.c_ssize_t]
-    # Fields of proc(5), which counts from 1; the name and what stands before it are cut off.
+    # Field numbers as in proc(5), which counts from 1. The first two fields were cut off above.
     code_from, code_to, stack, data_from, data_to, brk = (
         int(fields[n - 3]) for n in (26, 27, 28, 45, 46, 47)
     )
@@ -88,14 +88,14 @@ def run(command: Sequence[str]) -> None:
 
 
 def _reseed() -> None:
-    """What draws its seed from the system when it is imported does so again: no two workers start alike."""
+    """Reseed the generators that are seeded on import, so that forked workers do not share a seed."""
     random.seed()
     if (numpy := sys.modules.get("numpy")) is not None:
         numpy.random.seed()
 
 
 def _guarded(work: Any) -> None:
-    """An exception of the script is told as at the top of a program, without the frames of this file."""
+    """Run `work`. Report an exception as uncaught, without this file's frames, and exit."""
     try:
         work()
     except Exception as error:

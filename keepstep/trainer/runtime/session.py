@@ -1,10 +1,10 @@
-"""One worker's session: the shell around its protocol machine.
+"""A worker's session: the driver of its protocol state machine.
 
-Two threads meet here. The listening thread (link) brings announcements and carries out at once what
-must not wait: cutting the old groups. The user's thread does everything that blocks, when it
-stands at a safe point (`keepstep.trainer.recovery.recovery`). One lock guards the machine.
+Two threads use it. The listener thread delivers announcements and performs urgent actions, such as aborting
+the old groups. The training thread performs all blocking actions, at safe points
+(`keepstep.trainer.recovery.recovery`). One lock guards the state machine.
 
-The session knows none of its users: `keepstep.trainer.api` builds them and subscribes them to their messages.
+The session does not import its users: `keepstep.trainer.api` builds them and subscribes them to messages.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ IN_OPTIMIZER = (
 
 
 def _make_ring(identity: Identity) -> Ring | None:
-    """The ring of collectives beside the page; a full shared memory must not stop training for its sake."""
+    """Create the flight recorder, or return None: full shared memory must not stop training."""
     try:
         return Ring.create(ring_path(identity.page_path), identity.worker)
     except OSError:
@@ -85,11 +85,11 @@ def _make_ring(identity: Identity) -> Ring | None:
 
 
 class Released(BaseException):
-    """All ranks have finished: nobody waits for this one any more."""
+    """Raised in a waiting worker when all ranks have finished."""
 
 
 class Session:
-    """What the parts of the trainer share: machine, groups, page, link, and the word of the controller."""
+    """State shared by the trainer's components: state machine, groups, shared memory and agent connection."""
 
     def __init__(self, identity: Identity) -> None:
         self.identity = identity
@@ -101,8 +101,8 @@ class Session:
         self.announced: Generation | None = None
         self.joined = False
         self.standby: StandBy | None = None
-        self.prepare: Prepare | None = None  # a planned move: be built as its rank, and follow its source
-        self.plan: Generation | None = None  # announced ahead, and names this spare
+        self.prepare: Prepare | None = None  # a pending migration with this worker as its target
+        self.plan: Generation | None = None  # a planned generation that includes this spare
         self.released = False
         self._abort_requested = False
         self._past_barriers = False
@@ -112,9 +112,9 @@ class Session:
         self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
-        self.node_gate: NodeGate | None = None  # where all ranks share this node
+        self.node_gate: NodeGate | None = None  # only if all ranks are on this node
         self.retired_stores: list[AgentStore] = []
-        self.copying = threading.Event()  # set: whoever copies state stops
+        self.copying = threading.Event()  # set to cancel state transfers
         self.protected = Protected()
         self.page = Page.open(identity.page_path)
         tls = TlsFiles.from_environment()
@@ -141,14 +141,14 @@ class Session:
         self.job_protected = True  # as the controller last reported
 
     def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
-        """Pass messages of type `kind` to `handler`, on the listening thread. Call before `start`."""
+        """Pass messages of type `kind` to `handler`, on the listener thread. Call before `start`."""
         self._subscribers[kind] = handler
 
     def start(self) -> None:
         """Start receiving messages from the agent."""
         self.link.start()
 
-    # ---- what others ask ------------------------------------------------------------------------
+    # ---- properties -----------------------------------------------------------------------------
 
     @property
     def worker(self) -> int:
@@ -165,39 +165,39 @@ class Session:
 
     @property
     def rank(self) -> int | None:
-        """The rank that this worker plays in the generation it has entered; None for a spare."""
+        """This worker's rank in its current generation, or None for a spare."""
         generation = self.machine.generation
         return None if generation is None else generation.rank_of(self.worker)
 
     @property
     def live(self) -> bool:
-        """Whether this process plays a rank: False while it rehearses."""
+        """Whether this process runs a rank. False during a warm-up."""
         return self.joined and not self.rehearsing
 
     @property
     def next_lineage(self) -> Lineage:
-        """The lineage once the attempt that is about to enter the gate, or has passed it, is applied."""
+        """The lineage after the current step's update is applied."""
         return self.machine.next_lineage
 
     @property
     def interrupted(self) -> bool:
-        """Whether the gate that this worker stands at is over: its groups have failed, or are cut."""
+        """Whether the groups have failed or were aborted, which ends any wait at the commit barrier."""
         return self.groups.poisoned
 
     @property
     def must_turn(self) -> bool:
-        """Whether the user's thread must go through recovery before it does anything else."""
+        """Whether the training thread must run a recovery before anything else."""
         return self.groups.poisoned or bool(self.todo)
 
     def describe(self) -> str:
-        """Who speaks: for log lines and errors."""
+        """Return this worker's identity and position, for log lines and errors."""
         return (
             f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, "
             f"generation {self.generation_number}, step {self.machine.step_count}"
         )
 
     def say(self, text: str) -> None:
-        """One line to this worker's log."""
+        """Write one line to this worker's log."""
         sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
         sys.stderr.flush()
 
@@ -233,14 +233,16 @@ class Session:
         generation = self.machine.next_generation or self.machine.generation
         return generation is not None and not generation.planned
 
-    # ---- the machine ----------------------------------------------------------------------------
+    # ---- state machine --------------------------------------------------------------------------
 
     def tell(self, event: WorkerEvent) -> list[WorkerAction]:
-        """Give the machine one event; do at once what must not wait, queue what the user's thread does."""
-        with self._mutex:  # three times a step: the condition's own `with` is slower
+        """Pass `event` to the state machine. Run urgent actions now, and queue the rest for the training
+        thread.
+        """
+        with self._mutex:  # faster than the condition's `with`; this runs three times per step
             actions = self.machine.step(event)
             for action in actions:
-                if type(action) is not EnterGate:  # that one the gate reads from the answer
+                if type(action) is not EnterGate:  # the commit barrier reads it from the return value
                     self._carry_out(action)
             if self.todo:
                 self.lock.notify_all()
@@ -249,7 +251,7 @@ class Session:
     def _carry_out(self, action: WorkerAction) -> None:
         match action:
             case ApplyUpdate(roll=False):
-                pass  # the gate reads this from the answer, too
+                pass  # the commit barrier reads it from the return value
             case Publish(step=step):
                 self.page.published = step
             case CutGroups() | Connect() if self.checks.disabled and self._is_recovering():
@@ -262,12 +264,12 @@ class Session:
             case Leave(reason=reason):
                 self.leave(reason)
             case ServeState() if self.machine.phase is WorkerPhase.DONOR:
-                self.todo.append(action)  # it stands still: offered at once
+                self.todo.append(action)  # a donor runs no steps, so it offers its state at once
             case ServeState():
-                self.serving = action  # offered at the next boundary of a step
+                self.serving = action  # offered at the next step boundary
             case Connect():
                 self.serving = None
-                self.todo.clear()  # whatever was under way belongs to an older generation
+                self.todo.clear()  # pending actions belong to an older generation
                 self.todo.append(action)
             case _:
                 self.todo.append(action)
@@ -286,7 +288,7 @@ class Session:
     def _on_collective_failure(self, reason: str) -> None:
         reason = in_brief(reason)
         if self.groups.observing:
-            self._complain(self.generation_number, reason)  # and no wait for a generation that will not come
+            self._complain(self.generation_number, reason)  # without waiting: no generation will follow
         else:
             self.tell(CollectiveFailed(reason=reason))
 
@@ -295,7 +297,7 @@ class Session:
         return -1 if newest is None else newest.number
 
     def cut(self, reason: str) -> None:
-        """Poison, and free whoever is blocked: in a collective, in the gate, in the store, in a copy."""
+        """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
         self.groups.poison(reason, complain=False)
         self.copying.set()
         if self.fabric is not None:
@@ -305,7 +307,7 @@ class Session:
         self.keeper.interrupt()
 
     def next_action(self) -> WorkerAction:
-        """Wait for what to do next. Raises Released. The link's orphan timeout bounds the wait."""
+        """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
         repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
         with self.lock:
             while True:
@@ -315,15 +317,15 @@ class Session:
                     return self.todo.popleft()
                 self.lock.wait(1.0)
                 if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
-                    # A complaint may have died with a controller: a waiting worker says it again.
+                    # Repeat the failure report, which may have been lost in a controller failure.
                     repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
-                    self.tell(CollectiveFailed(reason="still waits for a generation"))
+                    self.tell(CollectiveFailed(reason="still waiting for a generation"))
 
     def is_current(self, generation: Generation) -> bool:
-        """Whether `generation` is still the one to work for (call with the lock held to act on it)."""
+        """Return whether `generation` is still the latest. Hold the lock to act on the result."""
         return self.generation_number == generation.number and self.machine.next_generation is None
 
-    # ---- the controller's word ------------------------------------------------------------------
+    # ---- incoming messages ----------------------------------------------------------------------
 
     def _on_message(self, message: Any) -> None:
         match message:
@@ -352,7 +354,7 @@ class Session:
             case _ if type(message) in self._subscribers:
                 self._subscribers[type(message)](message)
             case _:
-                self.say(f"ignores a message that is not for a worker: {type(message).__name__}")
+                self.say(f"ignoring an unexpected message: {type(message).__name__}")
 
     def _hear(self, generation: Generation) -> None:
         with self.lock:
@@ -364,10 +366,10 @@ class Session:
                 return
             if self.worker in generation.members:
                 self.announced = generation
-                self.copying.set()  # what it copies ahead is of no use any more
+                self.copying.set()  # cancel any pre-copy, which is now obsolete
                 self.lock.notify_all()
             elif older is not None:
-                self.leave(f"generation {generation.number} goes on without this spare")
+                self.leave(f"generation {generation.number} no longer includes this spare")
 
     def _hear_ahead(self, generation: Generation) -> None:
         with self.lock:
@@ -378,8 +380,11 @@ class Session:
                 self.lock.notify_all()
 
     def await_rank(self, *, symmetric: bool) -> Generation | None:
-        """Park until a generation names this worker. None: rehearse meanwhile, because of init(symmetric=True)
-        or as the rank that it is to take over."""
+        """Block until a generation includes this worker, and return it.
+
+        Returns None if the worker should warm up first: as a hot spare (`symmetric`), or as a migration
+        target.
+        """
         with self.lock:
             while (
                 self.announced is None
@@ -392,7 +397,7 @@ class Session:
             return self.announced
 
     def join(self) -> None:
-        """From now on the announced generation, and every later one, is this worker's business."""
+        """Join the announced generation. Later announcements go straight to the state machine."""
         with self.lock:
             assert self.announced is not None
             self.joined = True
@@ -401,14 +406,14 @@ class Session:
     # ---- setup ----------------------------------------------------------------------------------
 
     def learn_shard(self) -> None:
-        """Which bytes this rank must hold, from the structure of what it protects."""
+        """Derive this rank's shard identity from its protected parameters."""
         shard = shard_identity(self.protected.parameters())
         with self.lock:
             self.machine.shard = shard
             if self.machine.has_state:
                 self.machine.held_shard = shard
 
-    # ---- ends -----------------------------------------------------------------------------------
+    # ---- exit -----------------------------------------------------------------------------------
 
     def set_past_barriers(self, past: bool) -> None:
         """Note whether the script is running its own code after the loop, with no commit barrier pending."""
@@ -422,15 +427,15 @@ class Session:
             self.cut("every rank has finished")
 
     def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
-        """End this process at once: its id is never used again."""
+        """Log `reason` and exit the process immediately. Its worker id is never reused."""
         try:
-            self.say(f"leaves: {reason}")
+            self.say(f"exiting: {reason}")
             sys.stdout.flush()
         finally:
             self.end_now(status)
 
     def end_now(self, status: int) -> NoReturn:
-        """End without another word; the page keeps the status for an agent that is not there to see it."""
+        """Exit without logging. The status is saved in shared memory in case the agent is down."""
         self.page.exit_status = status
         os._exit(status)
 
@@ -439,10 +444,13 @@ class Session:
         self.leave(reason, status=EXIT_ORPHANED)
 
     def strand(self) -> None:
-        """A failure in setup: every rank starts again, so wait to be ended. Observing: an error like any other."""
+        """Handle a failure during setup: wait to be killed, since all ranks restart.
+
+        Raises ConnectionError instead if the job is only observed.
+        """
         if self.groups.observing:
             raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
         self.page.enter(Phase.WAITING)
-        self.say("a peer failed during setup: every rank starts again")
+        self.say("a peer failed during setup; all ranks will restart")
         threading.Event().wait(STRANDED_TIMEOUT_S)
-        self.leave(f"nobody restarted the job in {STRANDED_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)
+        self.leave(f"the job was not restarted within {STRANDED_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

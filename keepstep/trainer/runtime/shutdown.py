@@ -1,4 +1,4 @@
-"""How a worker's process ends: whose fault it was, told to the agent before the process is gone."""
+"""A worker's exit hooks: classify why the process ends, and report it to the agent first."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from keepstep.wire.signals import STACKS_SIGNAL
 
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
 INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
-STDERR = 2  # whatever sys.stderr is by then
+STDERR = 2  # the descriptor, since sys.stderr may be replaced
 
 
 def _register_stacks() -> TextIO | None:
-    """Where the agent finds the Python stacks of all threads. The signal is for a process that does not answer."""
+    """Open the file for stack dumps, and register the signal that dumps an unresponsive process."""
     path = os.environ.get("KEEPSTEP_STACKS")
     if not path:
         return None
@@ -41,19 +41,19 @@ def _register_stacks() -> TextIO | None:
 
 
 def _trace_crashes() -> None:
-    """A fatal signal leaves a traceback on stderr, as an exception does; a script's own faulthandler stays as it is."""
+    """Print a traceback to stderr on a fatal signal, unless the script has enabled faulthandler itself."""
     if not faulthandler.is_enabled():
         faulthandler.enable(file=STDERR)
 
 
 def decides_on_rubbish(session: Session, progress: Progress) -> bool:
-    """Whether what the script has computed last is void: an end that it draws from that is none."""
+    """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
     return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
 
 
 class Ends:
-    """Installed once per session: an exception hook and an exit hook."""
+    """The exception hook and exit hook of a worker. Installed once per session."""
 
     def __init__(self, session: Session, progress: Progress) -> None:
         self._session = session
@@ -67,14 +67,15 @@ class Ends:
         leave_status(session.identity.page_path)
 
     def dump_stacks(self) -> None:
-        """Write down where every thread stands: evidence. Whoever calls holds the interpreter, so nobody moves."""
+        """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""
         if self._stacks is not None:
             faulthandler.dump_traceback(self._stacks, all_threads=True)
 
     def _on_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        # torch's own hook, which calls this one, holds stderr back; a process that ends here must not lose it.
+        # torch's hook, which calls this one, buffers stderr. That output would be lost if the process exited
+        # here.
         with contextlib.redirect_stderr(sys.__stderr__):
             self._tell(kind, error, trace)
 
@@ -104,15 +105,15 @@ class Ends:
         sys.stderr.flush()
         sys.stdout.flush()
         if session.rehearsing or session.rank is None:
-            # A spare that fails alone is replaced; the training goes on without it.
-            session.leave("the rehearsal failed", status=EXIT_WARMUP_FAILED)
+            # A failed spare is replaced without affecting training.
+            session.leave("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
             session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
         if session.groups.poisoned or self._progress.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
-                else "user code outside a step choked on a poisoned step"
+                else "user code outside a step raised an exception after a poisoned step"
             )
             session.leave(reason, status=EXIT_PEER_LOST)
         self._report(error, hardware=hardware, internal=internal)
@@ -151,10 +152,12 @@ class Ends:
         self._session.end_now(EXIT_USAGE)
 
     def _ended_early(self) -> None:
-        """The script ends before its loop has: by `sys.exit`, or by its last line. Python tells nobody with which status."""
+        """Report a script that exits before its loop has finished. Python does not expose the exit status
+        here.
+        """
         session = self._session
         if decides_on_rubbish(session, self._progress):
-            session.leave("the script ended itself over a step that is void", status=EXIT_PEER_LOST)
+            session.leave("the script exited based on an aborted step", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
             session.say(NO_LOOP)
         session.link.deliver(

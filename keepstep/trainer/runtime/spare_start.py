@@ -53,7 +53,7 @@ class _RankWaiter:
         return rank
 
     def _listen(self) -> int | None:
-        """The assigned rank; None if the connection ends first."""
+        """Return the assigned rank, or None if the connection ends first."""
         worker = self._identity.worker
         with contextlib.suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as agent:
             agent.settimeout(HANDSHAKE_TIMEOUT_S)
@@ -89,7 +89,7 @@ def wait_for_rank() -> int:
 
 
 def _python_arguments(command: list[str]) -> list[str] | None:
-    """The arguments if this interpreter can run the command itself; None for any other program."""
+    """Return the arguments if this interpreter can run the command itself, or None for any other program."""
     program = os.path.abspath(shutil.which(command[0]) or "")
     # The directory identifies the virtual environment, whose interpreter is only a link.
     if os.path.dirname(program) != os.path.dirname(sys.executable) or not os.path.samefile(

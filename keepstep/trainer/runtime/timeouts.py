@@ -20,7 +20,7 @@ _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
 
 def timeout_s(session: Session, name: str) -> float:
-    """The current value of a timeout in `RULES`."""
+    """Return the current value of a timeout in `RULES`."""
     return session.link.welcome.timeouts.get(name) or RULES[name].timeout_s(session.page.workload)
 
 

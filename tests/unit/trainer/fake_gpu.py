@@ -1,4 +1,6 @@
-"""A GPU's compute stream on a clock that the test holds: of `torch.cuda` what is relied on, and no way to wait for it."""
+"""A fake compute stream on a test-controlled clock. It has the parts of `torch.cuda` in use, and no host
+wait.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ from collections.abc import Callable
 
 
 class Gpu:
-    """`now_s` is the host's clock; `through_s`: when the stream is through with all that was queued."""
+    """`now_s` is the host's clock, and `busy_until_s` is when the stream finishes its queued work."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self.now_s = now_s
@@ -18,7 +20,7 @@ class Gpu:
         self.through_s = max(self.through_s, self.now_s()) + seconds
 
     def stand_until(self, moment_s: float) -> None:
-        """The stream waits for another one."""
+        """Make the stream wait for another one until `moment_s`."""
         self.through_s = max(self.through_s, moment_s)
 
     def Event(self, enable_timing: bool = False) -> Event:  # noqa: N802 - torch's name

@@ -1,4 +1,4 @@
-"""A generation's store as an agent serves it, in a thread of this process; it counts what it is asked."""
+"""An agent's store server, run in a thread of the test process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.wire.framing import frame, read_frame
 
 
 class StoreOfAnAgent:
-    """`requests`: of all clients together."""
+    """Serves a store. `requests` counts the requests of all clients."""
 
     def __init__(self, folder: Path) -> None:
         self.requests = 0
@@ -37,7 +37,7 @@ class StoreOfAnAgent:
         writer.close()
 
     def client(self, prefix: str = "g0/") -> AgentStore:
-        """A rank's connection."""
+        """Return a connected client for one rank."""
 
         def dial(own: Callable[[socket.socket], None]) -> socket.socket:
             sock = socket.socket(socket.AF_UNIX)
@@ -50,7 +50,7 @@ class StoreOfAnAgent:
         return store
 
     def close(self) -> None:
-        """End the thread; clients are closed before."""
+        """Stop the thread. Close the clients first."""
 
         async def close() -> None:
             self._server.close()

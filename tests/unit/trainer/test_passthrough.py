@@ -1,4 +1,4 @@
-"""The unprotected loop counts and shuffles as the protected one does."""
+"""The unprotected loop counts steps and shuffles like the protected one."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from keepstep.errors import UsageError
 from keepstep.trainer.passthrough import PlainLoop
 
 
-def test_a_sampler_within_a_batch_sampler_shuffles_each_epoch_anew() -> None:
+def test_sampler_inside_batch_sampler_reshuffles_each_epoch() -> None:
     data = torch.arange(64)
     batches = BatchSampler(DistributedSampler(data, num_replicas=1, rank=0), 64, drop_last=False)
     first, second = (
@@ -19,7 +19,7 @@ def test_a_sampler_within_a_batch_sampler_shuffles_each_epoch_anew() -> None:
     assert first != second and sorted(first) == sorted(second) == data.tolist()
 
 
-def test_an_update_that_the_scaler_skips_is_a_step() -> None:
+def test_update_skipped_by_scaler_counts_as_step() -> None:
     before = torch.amp.GradScaler.step
     model = torch.nn.Linear(1, 1)
     optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.1), torch.amp.GradScaler("cpu")
@@ -37,7 +37,7 @@ def test_an_update_that_the_scaler_skips_is_a_step() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_a_loader_without_a_batch_is_refused_as_in_a_protected_run() -> None:
+def test_empty_loader_is_rejected() -> None:
     before = torch.amp.GradScaler.step
     loader = DataLoader(torch.arange(3), 4, drop_last=True)
     with pytest.raises(UsageError, match="yields no batch at all"):

@@ -15,7 +15,7 @@ from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.distributed.gloo import GlooFabric
 
 
-def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
+def test_cpu_tensors_use_gloo() -> None:
     fabric = GlooFabric("127.0.0.1")
     group: Any = NcclGroup(Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), None, dist.HashStore())
     total = torch.ones(1)
@@ -25,7 +25,7 @@ def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
     fabric.cut()
 
 
-def test_a_script_that_leaves_gpus_unused_is_told_how_to_use_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unused_gpus_produce_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     session: Any = SimpleNamespace(device_type="cpu", say=said.append)
     run = Run(Mock(session=session))

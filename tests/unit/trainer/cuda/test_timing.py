@@ -1,4 +1,4 @@
-"""On a GPU's timeline a rank's computing is told from its waits, though the host runs ahead. The GPU is made up."""
+"""Device events separate compute time from waits although the host runs ahead. Uses a fake GPU."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from keepstep.trainer.loop.loop import Loop
 from keepstep.trainer.runtime.progress import Progress
 from tests.unit.trainer.fake_gpu import Event, Gpu
 
-STEP_S = 0.100  # what the slowest rank makes everybody take
+STEP_S = 0.100  # the step time, set by the slowest rank
 
 
 class Rank:
@@ -37,7 +37,7 @@ class Rank:
         self.told_s.append(self.waits.take(12345) / 1e9)
 
     def own_s(self) -> float:
-        """What the step under way computed: it ends, and is told of when the next one does."""
+        """End the current step and return its compute time, which is reported when the next step ends."""
         self.commit()
         self.now_s = self.gpu.through_s
         self.gpu.compute(1.0)
@@ -45,7 +45,7 @@ class Rank:
         return self.told_s[-1]
 
     def train_with_ddp(self, backward_s: float) -> None:
-        """Two buckets; DDP's C++ lets the stream wait for the slowest rank, the host stands in the gate."""
+        """Run a step with two buckets. The stream waits for the slowest rank, and the host at the barrier."""
         began_s = self.now_s
         for _ in range(2):
             self.gpu.compute(backward_s / 2)
@@ -58,17 +58,17 @@ class Rank:
 
 
 @pytest.mark.parametrize("backward_s", [0.040, 0.099])
-def test_ranks_that_take_equally_long_differ_in_what_they_compute(backward_s: float) -> None:
+def test_compute_time_differs_between_ranks_with_equal_step_time(backward_s: float) -> None:
     rank = Rank()
     for _ in range(4):
         rank.train_with_ddp(backward_s)
-    # The update of the newest step is still under way when the host has ended it: told one step later.
+    # The latest update is still running when the host ends the step, so it is reported one step later.
     assert rank.told_s[:2] == [0.0, 0.0]
     assert rank.told_s[2:] == pytest.approx([backward_s + 0.005] * 3)
 
 
-def test_communication_beside_computing_is_no_wait() -> None:
-    """As FSDP2 does it: the host waits for the next layer's weights while the stream computes the last one."""
+def test_overlapped_communication_is_not_a_wait() -> None:
+    """As in FSDP2, the host waits for the next layer's weights while the stream computes the previous one."""
     rank = Rank()
     rank.gpu.compute(0.050)
     rank.until(0.030)  # gathered long before they are needed
@@ -78,7 +78,7 @@ def test_communication_beside_computing_is_no_wait() -> None:
     assert rank.own_s() == pytest.approx(0.080)
 
 
-def test_each_micro_batch_ends_its_own_waits() -> None:
+def test_waits_are_counted_per_micro_batch() -> None:
     rank = Rank()
     for number in (1, 2, 3):
         rank.gpu.compute(0.010)
@@ -91,14 +91,14 @@ def test_each_micro_batch_ends_its_own_waits() -> None:
     assert rank.own_s() == pytest.approx(0.040)
 
 
-def test_a_wait_within_a_wait_counts_once() -> None:
+def test_nested_wait_counts_once() -> None:
     rank = Rank()
     rank.gpu.compute(0.010)
     rank.waits.around(lambda: (rank.until(0.030), rank.until(0.050)))()
     assert rank.own_s() == pytest.approx(0.010)
 
 
-def test_a_step_with_a_recovery_in_it_tells_nothing() -> None:
+def test_step_with_recovery_is_discarded() -> None:
     rank = Rank()
     for _ in range(3):
         rank.train_with_ddp(0.040)
@@ -111,7 +111,7 @@ def test_a_step_with_a_recovery_in_it_tells_nothing() -> None:
     assert rank.told_s[3:] == pytest.approx([0.045, 0.045, 0.045, 0.065])
 
 
-def test_a_wait_that_fails_is_over_all_the_same() -> None:
+def test_failed_wait_is_still_recorded() -> None:
     rank = Rank()
 
     def fail() -> None:
@@ -125,7 +125,7 @@ def test_a_wait_that_fails_is_over_all_the_same() -> None:
     assert rank.own_s() == pytest.approx(0.010)
 
 
-def test_a_graph_is_captured_without_our_events() -> None:
+def test_no_events_are_recorded_during_graph_capture() -> None:
     rank = Rank()
     rank.gpu.capturing = True
     rank.waits.handed_ns = 1
@@ -134,7 +134,7 @@ def test_a_graph_is_captured_without_our_events() -> None:
     assert rank.gpu.events == 1
 
 
-def test_events_are_used_again_and_there_is_an_end_to_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_are_reused_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timing, "MOST_WAITS", 10)
     rank = Rank()
     made = []
@@ -152,7 +152,7 @@ def test_events_are_used_again_and_there_is_an_end_to_them(monkeypatch: pytest.M
     assert len(stuck.waits._ahead) == timing.MOST_STEPS and stuck.told_s[-1] == 0
 
 
-def test_the_loop_of_a_rank_on_a_gpu_counts_steps_by_that_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     rank = Rank()
     for name in ("Event", "current_stream", "is_current_stream_capturing"):
         monkeypatch.setattr(torch.cuda, name, getattr(rank.gpu, name))
@@ -178,13 +178,13 @@ def test_the_loop_of_a_rank_on_a_gpu_counts_steps_by_that_clock(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("name", ["record", "query", "elapsed_time"])
-def test_the_real_events_are_called_as_the_made_up_ones(name: str) -> None:
-    """The classes are there without a GPU, too; what they do there is not tested."""
+def test_fake_event_signatures_match_torch(name: str) -> None:
+    """The classes exist without a GPU. Their behavior is not tested."""
     ours, theirs = (inspect.signature(getattr(kind, name)).parameters for kind in (Event, torch.cuda.Event))
     assert list(ours) == list(theirs)
 
 
-def test_torch_cuda_has_what_else_is_relied_on() -> None:
+def test_torch_cuda_provides_required_api() -> None:
     assert "enable_timing" in inspect.signature(torch.cuda.Event.__new__).parameters
     inspect.signature(torch.cuda.current_stream).bind()
     inspect.signature(torch.cuda.is_current_stream_capturing).bind()

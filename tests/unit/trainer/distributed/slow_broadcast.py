@@ -1,4 +1,6 @@
-"""Rank 1 of 2 in a broadcast of 200 MB, to be killed while it is under way. Each rank's tensor is a file: others can see how far it is."""
+"""Rank 1 of 2 in a 200 MB broadcast, to be killed during it. Tensors are file-backed, so tests can see the
+progress.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cut frees everybody, wherever in a collective it stands: gloo alone would forget some who wait."""
+"""Aborting a fabric unblocks every waiter, including those that gloo would leave blocked."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ HALF_WAY = Path(__file__).with_name("slow_broadcast.py")
 
 
 def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:
-    """A connected elastic group in the middle of a step, without a session."""
+    """Return a connected elastic group inside a step, without a session."""
     registry = Groups(size)
     group = ElasticGroup(registry, "default", list(range(size)), rank, size)
     registry.members.append(group)
@@ -65,17 +65,18 @@ def connected(round_number: int, size: int = RANKS) -> list[ElasticGroup]:
 
 
 def train(group: ElasticGroup, rank: int) -> None:
-    """Collectives of several sizes until one fails."""
+    """Run collectives of several sizes until one fails."""
     tensors = [torch.full((size,), float(rank)) for size in (1, 3000, 100_000)]
-    with contextlib.suppress(ConnectionError):  # this is no training thread: it hears of a failure
+    with contextlib.suppress(ConnectionError):  # failures are raised in background threads
         while True:
             for tensor in tensors:
                 group.broadcast(tensor, 0).wait()
                 group.allreduce([tensor]).wait()
 
 
-def test_whoever_stands_in_a_collective_is_free_after_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    # All ranks are this process: each takes the others' hold on a connection for gloo's, and looks at it to the end.
+def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatch) -> None:
+    # All ranks share this process, so each mistakes the others' held sockets for gloo's and waits the full
+    # hold time.
     monkeypatch.setattr(gloo, "HOLD_S", 0.3)
     dice = random.Random(5)
     for number in range(ROUNDS):
@@ -100,8 +101,8 @@ def test_whoever_stands_in_a_collective_is_free_after_a_cut(monkeypatch: pytest.
             group.registry.detach()
 
 
-def test_a_receive_may_take_as_long_as_it_likes() -> None:
-    """A limit to gloo's own wait for it ends the whole group when it is reached."""
+def test_slow_receive_does_not_time_out() -> None:
+    """A timeout in gloo's own wait would close the whole group."""
     receiver, sender = connected(0, 2)
     received, late = torch.zeros(1), threading.Timer(0.2, lambda: sender.send([torch.ones(1)], 0, 5).wait())
     work = receiver.recv([received], 1, 5)
@@ -119,7 +120,7 @@ def test_a_receive_may_take_as_long_as_it_likes() -> None:
 def half_way(
     folder: Path, sender: int, complain: Callable[[str], None] = lambda reason: None
 ) -> Iterator[tuple[ElasticGroup, Any]]:
-    """A broadcast of two ranks whose other one is killed in the middle of the message."""
+    """A broadcast between two ranks, one of which is killed in the middle of the message."""
     command = [sys.executable, str(HALF_WAY), str(folder), str(sender)]
     with subprocess.Popen(command, env={**os.environ, **WITH_TORCH}) as peer:
         try:
@@ -143,10 +144,8 @@ def half_way(
 @pytest.mark.usefixtures("nursery")
 @pytest.mark.parametrize("waits_in", ["Python", "C++"])
 @pytest.mark.parametrize("sender", [0, 1])
-def test_a_peer_killed_in_the_middle_of_a_message_leaves_nobody_waiting(
-    tmp_path: Path, sender: int, waits_in: str
-) -> None:
-    """gloo tells neither the receiver of the rest nor its sender."""
+def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender: int, waits_in: str) -> None:
+    """gloo notifies neither the receiver nor the sender of a partial message."""
     with half_way(tmp_path, sender) as (group, work):
         inner, fabric = work._operation.work, group.registry.fabric
         assert fabric is not None
@@ -161,10 +160,8 @@ def test_a_peer_killed_in_the_middle_of_a_message_leaves_nobody_waiting(
 
 @pytest.mark.usefixtures("nursery")
 @pytest.mark.parametrize("sender", [0, 1])
-def test_a_peer_killed_in_the_middle_of_a_message_is_missed_before_anybody_says_so(
-    tmp_path: Path, sender: int
-) -> None:
-    """Where it died with its whole node, a survivor's complaint is what tells of it."""
+def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: int) -> None:
+    """If the peer's whole node died, a survivor's failure report is the first sign of it."""
     complaints: queue.Queue[str] = queue.Queue()
     with half_way(tmp_path, sender, complaints.put) as (group, work):
         assert complaints.get(timeout=5.0) == "the connection to a rank at 127.0.0.1 has ended"
@@ -173,7 +170,7 @@ def test_a_peer_killed_in_the_middle_of_a_message_is_missed_before_anybody_says_
         group.registry.drain()
 
 
-def test_a_peer_may_leave_when_nobody_needs_it() -> None:
+def test_peer_exit_outside_a_step_is_not_a_failure() -> None:
     registry = Groups(2)
     fabric = GlooFabric("127.0.0.1")
     registry.follow(fabric)
@@ -185,12 +182,12 @@ def test_a_peer_may_leave_when_nobody_needs_it() -> None:
     assert fabric.on_hangup("10.0.0.2") and registry.poisoned
 
 
-def test_a_forked_process_frees_no_group_since_it_has_none_of_their_threads() -> None:
-    """A loader's worker collects garbage, too."""
-    gc.disable()  # here: what is garbage must still be there when the process is forked
+def test_forked_child_does_not_free_inherited_groups() -> None:
+    """A DataLoader worker also runs the garbage collector, but has none of the groups' threads."""
+    gc.disable()  # the garbage must still exist at the fork
     try:
         lost = weakref.ref(connected(0)[0])
-        assert lost() is not None  # a circle: its registry knows it
+        assert lost() is not None  # kept by a reference cycle with its registry
         child = os.fork()
         if child == 0:
             faulthandler.disable()
@@ -210,7 +207,7 @@ def wait_and_detach(group: ElasticGroup, work: Any, waits_in: str) -> None:
     group.registry.detach()  # the inner group's destructor would wait as well
 
 
-def test_a_failure_is_told_without_gloos_place_in_its_sources_and_its_good_wishes() -> None:
+def test_failure_reason_omits_gloo_source_location_and_advice() -> None:
     text = (
         "gate: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:5: Connection reset "
         "by peer. This is typically caused by a remote worker hanging or bugs in the application. GLHF!"

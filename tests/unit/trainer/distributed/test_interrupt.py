@@ -1,4 +1,4 @@
-"""A forward that is left half-way ends for whoever asked to be told in any case, as it does for an exception."""
+"""An interrupted forward pass runs its `always_call` hooks, as it would for an exception."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keepstep.trainer.distributed.interrupt import end_forwards
 
 
 class Lost(nn.Linear):
-    """The next module of a step that is lost."""
+    """A module that interrupts the step when it is called."""
 
     lost = False
 
@@ -22,7 +22,7 @@ class Lost(nn.Linear):
         return super().forward(x)
 
 
-def test_hooks_that_are_always_called_end_a_forward_that_was_left_from_the_inside_out() -> None:
+def test_always_call_hooks_run_innermost_first_after_interruption() -> None:
     inner = nn.Sequential(nn.Linear(2, 2), last := Lost(2, 2))
     model = nn.Sequential(inner, nn.Linear(2, 2))
     ended: list[tuple[str, int]] = []
@@ -40,20 +40,20 @@ def test_hooks_that_are_always_called_end_a_forward_that_was_left_from_the_insid
 
 
 def gradients(model: nn.Module, lost: Lost | None = None) -> list[torch.Tensor]:
-    """Of one step; if a module is lost, of the one that is computed again."""
+    """Return the gradients of one step. With `lost`, interrupt it at that module and retry."""
     if lost is not None:
         lost.lost = True
         with pytest.raises(StepInterrupted) as caught:
             model(torch.ones(2, 4)).square().sum().backward()
         lost.lost = False
         end_forwards(caught.value)
-        del caught  # and with it the frames that hold what the step has left
+        del caught  # also frees the frames that hold the interrupted step's state
     model.zero_grad()
     model(torch.ones(2, 4)).square().sum().backward()
     return [parameter.grad.clone() for parameter in model.parameters() if parameter.grad is not None]
 
 
-def test_wherever_a_checkpointed_forward_was_left_the_next_step_is_computed_as_ever() -> None:
+def test_retry_after_interrupted_checkpointed_forward_gives_same_gradients() -> None:
     torch.manual_seed(0)
     blocks = [nn.Sequential(nn.LayerNorm(4), Lost(4, 4), nn.ReLU(), Lost(4, 4)) for _ in range(3)]
     model = nn.Sequential(*map(checkpoint, blocks), nn.Linear(4, 4))

@@ -1,4 +1,4 @@
-"""The gate of one node: everybody learns the largest value, nobody passes alone, and a cut frees who waits."""
+"""The shared-memory barrier returns the maximum, waits for all ranks, and can be interrupted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def gate_of(pages: list[str], rank: int, generation: int = GENERATION) -> NodeGa
 
 
 def in_processes(pages: list[str], play: object) -> list[int]:
-    """Fork one process a rank; each exits with what `play(rank)` returns."""
+    """Fork one process per rank. Each exits with the result of `run_rank(rank)`."""
     children = []
     for rank in range(len(pages)):
         child = os.fork()
@@ -42,7 +42,7 @@ def in_processes(pages: list[str], play: object) -> list[int]:
     return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
 
 
-def test_every_rank_learns_the_largest_value_gate_after_gate(pages: list[str]) -> None:
+def test_all_ranks_get_the_maximum_in_consecutive_barriers(pages: list[str]) -> None:
     def play(rank: int) -> int:
         gate = gate_of(pages, rank)
         for count in range(500):
@@ -54,7 +54,7 @@ def test_every_rank_learns_the_largest_value_gate_after_gate(pages: list[str]) -
     assert in_processes(pages, play) == [0, 0, 0]
 
 
-def test_nobody_passes_before_the_last_has_come(pages: list[str]) -> None:
+def test_barrier_waits_for_the_last_rank(pages: list[str]) -> None:
     first, second, last = (gate_of(pages, rank) for rank in range(3))
     passed: list[int | None] = []
     threads = [
@@ -72,7 +72,7 @@ def test_nobody_passes_before_the_last_has_come(pages: list[str]) -> None:
     assert passed == [GENERATION + 1, GENERATION + 1]
 
 
-def test_an_interruption_frees_a_sleeper_at_once(pages: list[str]) -> None:
+def test_interruption_unblocks_waiter_promptly(pages: list[str]) -> None:
     gate = gate_of(pages, 0)
     interrupted = threading.Event()
     answers: list[int | None] = [1]
@@ -85,17 +85,17 @@ def test_an_interruption_frees_a_sleeper_at_once(pages: list[str]) -> None:
     assert answers == [1, None]
 
 
-def test_words_of_an_older_generation_let_nobody_pass(pages: list[str]) -> None:
+def test_words_from_older_generation_are_ignored(pages: list[str]) -> None:
     older = [gate_of(pages, rank, GENERATION) for rank in range(3)]
     for gate in older[1:]:
         gate.reduce(0, lambda: True)  # they contribute, and are interrupted before they see the others
-    assert older[0].reduce(0, lambda: False) == 0  # of that generation all are there: it passes
+    assert older[0].reduce(0, lambda: False) == 0  # all ranks of that generation have contributed
     deadline_s = time.monotonic() + 0.1
     newer = gate_of(pages, 0, GENERATION + 1)
     assert newer.reduce(0, lambda: time.monotonic() > deadline_s) is None
 
 
-def test_a_rank_alone_passes_at_once(pages: list[str]) -> None:
+def test_single_rank_passes_immediately(pages: list[str]) -> None:
     gate = NodeGate(GENERATION, pages[0], [])
     assert gate.reduce(0, lambda: False) == 0
     assert gate.reduce(GENERATION + 2, lambda: False) == GENERATION + 2

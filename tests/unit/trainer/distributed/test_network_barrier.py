@@ -1,4 +1,4 @@
-"""The gate of several nodes: everybody learns the largest value, nobody passes before all are there, a cut frees who waits."""
+"""The network barrier returns the maximum, waits for all ranks, and is unblocked by an abort."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def end(groups: list[ElasticGroup]) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 6])
-def test_every_rank_learns_the_largest_value_gate_after_gate(size: int) -> None:
+def test_all_ranks_get_the_maximum_in_consecutive_barriers(size: int) -> None:
     groups = connected(0, size)
     gates = gates_of(groups)
     learnt: list[list[int]] = [[] for _ in groups]
@@ -51,7 +51,7 @@ def test_every_rank_learns_the_largest_value_gate_after_gate(size: int) -> None:
     end(groups)
 
 
-def test_nobody_passes_before_the_last_has_come_and_a_cut_frees_who_waits() -> None:
+def test_barrier_waits_for_the_last_rank_until_aborted() -> None:
     groups = connected(0, 5)
     gates, outcomes = gates_of(groups), []
 
@@ -62,7 +62,7 @@ def test_nobody_passes_before_the_last_has_come_and_a_cut_frees_who_waits() -> N
         except RuntimeError:
             outcomes.append("failed")
 
-    threads = start(4, play)  # the fifth never comes
+    threads = start(4, play)  # the fifth rank never arrives
     for thread in threads:
         thread.join(0.1)
     assert outcomes == []
@@ -72,8 +72,8 @@ def test_nobody_passes_before_the_last_has_come_and_a_cut_frees_who_waits() -> N
     assert outcomes == ["failed"] * 4
 
 
-def test_a_scripts_message_cannot_be_taken_for_the_gates() -> None:
+def test_script_cannot_use_the_barrier_tag() -> None:
     (group,) = connected(0, 1)
-    with pytest.raises(UsageError, match="tag 2147483647 is Keepstep's own"):
+    with pytest.raises(UsageError, match="tag 2147483647 is reserved by Keepstep"):
         group.send([torch.ones(1)], 0, GATE_TAG)
     end([group])

@@ -1,4 +1,4 @@
-"""What a script does at the wrong place is refused at once, in a line that says the cure."""
+"""Misplaced collectives and updates are rejected at once, with a message that names the fix."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.trainer.validation.late_backward import refuse_later_backward
 
 
 class Talkative(Dataset):
-    """A dataset that reduces something over all ranks: in whichever process it is read."""
+    """A dataset that runs an all-reduce in whichever process reads it."""
 
     def __init__(self, group: ElasticGroup) -> None:
         self.group = group
@@ -32,7 +32,7 @@ class Talkative(Dataset):
 
 @pytest.fixture
 def group() -> ElasticGroup:
-    """One of a spare that rehearses alone: it needs no peers."""
+    """A group in warm-up mode, which needs no peers."""
     registry = Groups(2)
     group = ElasticGroup(registry, "world", [0, 1], 0, 2)
     registry.add(group)
@@ -42,7 +42,7 @@ def group() -> ElasticGroup:
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("solo", [True, False])
-def test_a_collective_in_a_loader_worker_is_refused_in_training_and_in_rehearsal(
+def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(
     solo: bool, group: ElasticGroup
 ) -> None:
     group.registry.settle(place=Place.STEP, solo=solo)
@@ -51,54 +51,54 @@ def test_a_collective_in_a_loader_worker_is_refused_in_training_and_in_rehearsal
 
 
 @pytest.mark.timeout(60)
-def test_the_training_process_communicates_on_beside_its_loader_workers(group: ElasticGroup) -> None:
+def test_training_process_still_communicates_after_forking_loader_workers(group: ElasticGroup) -> None:
     quiet = DataLoader(torch.arange(4), num_workers=1, multiprocessing_context="fork")
     assert len(list(quiet)) == 4
     heard = [float(value) for value in DataLoader(Talkative(group), batch_size=None)]
     assert heard == [0, 2, 4, 6], "alone it answers as if the other rank were its twin"
 
 
-def test_while_the_job_recovers_the_training_thread_leaves_a_lost_step_and_no_other_thread_gets_an_answer(
+def test_recovery_interrupts_training_thread_and_fails_background_collectives(
     group: ElasticGroup,
 ) -> None:
-    """An asynchronous checkpoint would write the rubbish down."""
+    """Otherwise an asynchronous checkpoint would save placeholder values."""
     group.registry.settle(place=Place.STEP, solo=False)
     group.registry.poison("a peer has died")
     value = torch.ones(1)
-    with pytest.raises(StepInterrupted, match="the rest of this step is void"):
+    with pytest.raises(StepInterrupted, match="this step is aborted"):
         group.allreduce([value], dist.AllreduceOptions())
     assert value == 1
 
-    group.registry.settle(place=Place.AFTER_GATE)  # what follows the gate is done once, and to its end
+    group.registry.settle(place=Place.AFTER_GATE)  # code after the barrier runs once, to completion
     group.allreduce([value], dist.AllreduceOptions())
     assert value == 2, "as if the other rank were its twin"
     with (
         ThreadPoolExecutor(1) as background,
-        pytest.raises(ConnectionError, match="this thread's work is void"),
+        pytest.raises(ConnectionError, match="discard this thread's work"),
     ):
         background.submit(group.allreduce, [value], dist.AllreduceOptions()).result()
 
 
-def test_a_group_that_the_script_has_destroyed_is_refused_with_the_cure(group: ElasticGroup) -> None:
+def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
     group.registry.settle(place=Place.STEP, solo=False)
     group.shutdown()
-    with pytest.raises(UsageError, match=r"ranks \[0, 1\] is not connected\. .*after the loop only"):
+    with pytest.raises(UsageError, match=r"ranks \[0, 1\] is not connected\. .*only after the loop"):
         group.allreduce([torch.ones(1)], dist.AllreduceOptions())
 
 
-def test_a_collective_in_the_last_work_of_one_rank_is_refused_unless_it_asks_nobody_else() -> None:
+def test_collective_in_finish_is_rejected_unless_group_has_one_rank() -> None:
     registry = Groups(2)
     world, alone = (ElasticGroup(registry, "", ranks, 0, len(ranks)) for ranks in ([0, 1], [0]))
     registry.settle(place=Place.LAST_WORK)
     value = torch.full((1,), 3.0)
-    with pytest.raises(UsageError, match=r"allreduce in the work of run.finish\(\): only rank 0 does it"):
+    with pytest.raises(UsageError, match=r"allreduce inside run.finish\(\): only rank 0 runs"):
         world.allreduce([value], dist.AllreduceOptions())
     alone.allreduce([value], dist.AllreduceOptions()).wait()
     assert value == 3
 
 
 class TwoNetworks:
-    """A generator and a discriminator, each with an optimizer; `committed` stands for the passed gate."""
+    """A generator and a discriminator with an optimizer each. `committed` means the barrier was passed."""
 
     def __init__(self) -> None:
         self.networks = [torch.nn.Linear(2, 2) for _ in range(2)]
@@ -114,7 +114,7 @@ class TwoNetworks:
         self.committed = True
 
 
-def test_a_backward_between_two_updates_of_a_block_is_refused() -> None:
+def test_backward_between_two_updates_of_a_block_is_rejected() -> None:
     pair = TwoNetworks()
     pair.backward(0)
     pair.update(0)
@@ -122,7 +122,7 @@ def test_a_backward_between_two_updates_of_a_block_is_refused() -> None:
         pair.backward(1)
 
 
-def test_two_updates_behind_every_backward_are_one_step_and_the_next_block_may_compute_again() -> None:
+def test_two_updates_after_all_backward_passes_form_one_step() -> None:
     pair = TwoNetworks()
     for _ in range(2):
         pair.committed = False
@@ -132,7 +132,7 @@ def test_two_updates_behind_every_backward_are_one_step_and_the_next_block_may_c
             pair.update(which)
 
 
-def test_one_optimizer_costs_no_hooks() -> None:
+def test_single_optimizer_installs_no_hooks() -> None:
     network = torch.nn.Linear(2, 2)
     refuse_later_backward([torch.optim.SGD(network.parameters(), lr=0.1)], lambda: True)
     network(torch.ones(1, 2)).sum().backward()

@@ -1,4 +1,4 @@
-"""Connecting a generation asks its store for little: so many requests for each rank, however many ranks there are."""
+"""Connecting a generation takes a constant number of store requests per rank."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from keepstep.trainer.distributed.registry import Groups, Place
 from keepstep.trainer.recovery import recovery
 from tests.unit.trainer.store_server import StoreOfAnAgent
 
-# Write where I am, read where all are; the same once more by gloo. One more looks up the measured workload.
+# One write and one gather for the members, the same for gloo, and one lookup of the measured workload.
 REQUESTS_OF_A_RANK = 5
 
 
@@ -32,7 +32,7 @@ def agent(tmp_path: Path) -> Iterator[StoreOfAnAgent]:
 
 
 class Ranks:
-    """All ranks of a generation, each on a node of its own and in a thread of its own."""
+    """All ranks of a generation, each with its own node name and thread."""
 
     def __init__(self, agent: StoreOfAnAgent, size: int, number: int = 0) -> None:
         workers = tuple(range(100, 100 + size))
@@ -75,7 +75,7 @@ class Ranks:
             session.fabric.cut()
 
 
-def test_connecting_takes_the_same_few_requests_of_each_rank(agent: StoreOfAnAgent) -> None:
+def test_store_requests_per_rank_are_constant(agent: StoreOfAnAgent) -> None:
     for number, size in enumerate((2, 5, 12)):
         before, ranks = agent.requests, Ranks(agent, size, number)
         ranks.each(ranks.connect)
@@ -86,7 +86,7 @@ def test_connecting_takes_the_same_few_requests_of_each_rank(agent: StoreOfAnAge
         ranks.close()
 
 
-def test_what_gloo_wrote_comes_back_whole_and_a_run_of_numbers_takes_no_room() -> None:
+def test_address_compression_round_trips_and_drops_consecutive_numbers() -> None:
     head = b"an address of some kind"
     run, gap = array("q", range(70, 70 + 2000)), array("q", [*range(70, 70 + 1999), 3000])
     assert len(fold(head + run.tobytes(), 2000)) < 64
@@ -94,11 +94,11 @@ def test_what_gloo_wrote_comes_back_whole_and_a_run_of_numbers_takes_no_room() -
         assert unfold(fold(value, size), size) == value
 
 
-def test_who_did_not_come_is_named(agent: StoreOfAnAgent) -> None:
+def test_gather_timeout_names_the_missing_member(agent: StoreOfAnAgent) -> None:
     store = agent.client()
     for part in (0, 1, 3):
         store.set(f"member/{part}", b"here")
-    with pytest.raises(TimeoutError, match="member/2: not there"):
+    with pytest.raises(TimeoutError, match="member/2: timed out"):
         store.gather("member/", 4, 0.1)
     store.set("member/2", b"late")
     assert store.gather("member/", 4) == (b"here", b"here", b"late", b"here")

@@ -1,4 +1,4 @@
-"""What ranks told each other is told again to whoever takes a rank: of the first steps only what one of them told."""
+"""The replay log replays setup collectives, and single-source data from the first steps, to a replacement."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ GROUP = "0-1#0"
 
 
 def broadcast_object_list(collective: Callable[[], Any]) -> Any:
-    """By its name a collective is known as PyTorch's own way to tell an object."""
+    """Run `collective` under the function name by which the log recognizes an object broadcast."""
     return collective()
 
 
 def hear(journal: Journal, name: str, *brought: torch.Tensor) -> None:
-    """A collective of a live rank, from its beginning to its end."""
+    """Record one complete collective, as a live rank does."""
     if (told := journal.begin(GROUP, name, brought)) is not None:
         journal.keep(told, name, brought)
 
 
-def test_what_a_peer_sent_in_the_first_steps_is_waited_for_and_told_again() -> None:
+def test_data_received_in_first_steps_is_fetched_and_replayed() -> None:
     live, heard = Journal(), torch.zeros(1, dtype=torch.int64)
     hear(live, "recv", torch.tensor([1]))
     told = Journal.from_bytes(live.to_bytes())
@@ -46,34 +46,32 @@ def test_what_a_peer_sent_in_the_first_steps_is_waited_for_and_told_again() -> N
     told.setup_over = True
     assert told.replay(GROUP, "recv", [heard]) and heard.item() == 2
     assert not told.replay(GROUP, "recv", [torch.zeros(1)]) and not told.replay(GROUP, "allreduce", [heard])
-    for _ in range(3):  # whoever follows a living rank rehearses more steps than two
+    for _ in range(3):  # a migration target warms up for more than two steps
         heard.zero_()
         assert not told.replay(GROUP, "broadcast", [heard])
         assert broadcast_object_list(lambda: told.replay(GROUP, "broadcast", [heard])) and heard.item() == 5
 
 
-def test_numbers_that_ranks_reduced_in_setup_are_told_again_in_the_order_in_which_they_were_asked_for() -> (
-    None
-):
+def test_setup_reductions_are_replayed_in_start_order() -> None:
     live, heard = Journal(), torch.zeros(2)
     first, second = torch.tensor([0.5, 1.5]), torch.tensor([2.5, 3.5])
     places = [live.begin(GROUP, "allreduce", [one]) for one in (first, second)]
     for place, one in reversed([*zip(places, (first, second), strict=True)]):  # asynchronous ones
         assert place is not None
         live.keep(place, "allreduce", [one])
-    first.div_(2)  # by the script, which does it again
+    first.div_(2)  # the script does this again on the replacement
     told = Journal.from_bytes(live.to_bytes())
     assert told.replay(GROUP, "allreduce", [heard]) and heard.tolist() == [0.5, 1.5]
     assert told.replay(GROUP, "allreduce", [heard]) and heard.tolist() == [2.5, 3.5]
 
 
-def test_large_floats_are_state_and_the_smallest_come_first_when_they_are_many() -> None:
+def test_large_floats_are_omitted_and_smallest_are_kept_first() -> None:
     live = Journal()
     weights, table, mean = torch.randn(100_000), torch.randn(100_000), torch.tensor(0.25)
     bias = torch.randn(journals.MAX_FLOATS_BYTES // 4)
     hear(live, "broadcast", weights)
     hear(live, "broadcast", table)
-    hear(live, "broadcast", torch.randn(100_000))  # a wrapper's own, and gone
+    hear(live, "broadcast", torch.randn(100_000))  # a wrapper's temporary, already freed
     for _ in range(journals.MAX_ALL_FLOATS_BYTES // bias.nbytes + 10):
         hear(live, "broadcast", bias)
     hear(live, "allreduce", mean)
@@ -87,11 +85,11 @@ def test_large_floats_are_state_and_the_smallest_come_first_when_they_are_many()
 
 
 @pytest.mark.parametrize("size", [journals.MAX_JOURNAL_BYTES + 1000, journals.MAX_PLAIN_BYTES + 1000])
-def test_more_than_a_replacement_can_be_told_is_refused_with_the_cure(size: int) -> None:
+def test_oversized_replay_log_is_rejected(size: int) -> None:
     live = Journal()
     noise = random.Random(1).randbytes(size) if size < journals.MAX_PLAIN_BYTES else bytes(size)
     hear(live, "broadcast", torch.frombuffer(bytearray(noise), dtype=torch.uint8))
-    with pytest.raises(UsageError, match="let every rank read or compute for itself"):
+    with pytest.raises(UsageError, match="Let every rank read or compute large data itself"):
         live.to_bytes()
 
 
@@ -100,7 +98,7 @@ class Groups(list[Any]):
 
 
 class Session(SimpleNamespace):
-    """A rank with one parameter, or a spare that was built with one. It keeps what it sends, and how it leaves."""
+    """A fake session with one parameter. `leave` raises SystemExit with the reason."""
 
     def __init__(self, parameter: str, **more: Any) -> None:
         protected = SimpleNamespace(parameters=lambda: {parameter: None}, whole_tensors=dict)
@@ -110,7 +108,7 @@ class Session(SimpleNamespace):
         raise SystemExit(reason)
 
 
-def test_a_spare_that_was_built_as_one_stage_of_a_pipeline_never_plays_another() -> None:
+def test_hot_spare_cannot_become_another_pipeline_stage() -> None:
     sent: list[Any] = []
     tell_journal(Session("blocks.2.weight", rank=1, link=SimpleNamespace(send=sent.append)))  # type: ignore[arg-type]
     link = SimpleNamespace(

@@ -1,4 +1,4 @@
-"""The time in which a rank waits for others is told from its own, also where it waits in C++, as DDP does."""
+"""Time spent waiting for other ranks is separated from compute time, including DDP's waits in C++."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from keepstep.trainer.distributed.process_group import ElasticGroup
 from tests.unit.trainer.distributed.test_gloo import connected
 from tests.unit.trainer.fake_gpu import Gpu
 
-LATE_S = 1.0  # long beside a turn on a busy machine
+LATE_S = 1.0  # long compared with scheduling delays on a busy machine
 
 
 def play_ranks(step: Callable[[int], None], count: int) -> None:
-    """In threads that Python does not know, like autograd's: its own ones are a script's background work."""
+    """Run the ranks in raw threads, like autograd's. `threading` threads would count as background threads."""
     ended = [threading.Event() for _ in range(count)]
 
     def run(rank: int) -> None:
@@ -37,7 +37,7 @@ def play_ranks(step: Callable[[int], None], count: int) -> None:
 
 @pytest.mark.parametrize("clock", ["the host's", "the device's"])
 @pytest.mark.parametrize("waits_in", ["Python", "C++", "DDP's reducer"])
-def test_who_comes_late_has_not_waited_and_the_others_have(waits_in: str, clock: str) -> None:
+def test_wait_time_is_counted_for_all_but_the_late_rank(waits_in: str, clock: str) -> None:
     groups = connected(0)
     if clock == "the device's":
         for group in groups:
@@ -48,7 +48,7 @@ def test_who_comes_late_has_not_waited_and_the_others_have(waits_in: str, clock:
     def step(group: ElasticGroup, rank: int) -> None:
         waits, began_ns = group.registry.waits, time.monotonic_ns()
         waits.take(0)
-        time.sleep(LATE_S if rank == 2 else 0.0)  # its own work
+        time.sleep(LATE_S if rank == 2 else 0.0)  # compute time
         asked: Any = BucketGroup(group) if waits_in == "DDP's reducer" else group
         bucket = asked.allreduce([torch.ones(100)], torch.distributed.AllreduceOptions())
         if waits_in != "Python":

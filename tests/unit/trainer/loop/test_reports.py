@@ -1,4 +1,4 @@
-"""Report lines: which the script may write, and what a disk that is full for a while makes of them."""
+"""Validation of reported values, and report files on a temporarily full disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from keepstep.errors import UsageError
 from keepstep.trainer.loop.reports import Reports
 
 
-def test_the_line_after_a_half_one_stands_for_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_line_after_partial_write_starts_on_a_new_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     reports, write = Reports(str(tmp_path), 0), os.write
     room = 0
 
@@ -40,7 +42,7 @@ def test_the_line_after_a_half_one_stands_for_itself(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.parametrize("name", [*HEAD, "final", "fingerprint", "resumed"])
-def test_a_value_named_like_a_field_of_the_line_is_refused(name: str, tmp_path: Path) -> None:
+def test_reserved_name_is_rejected(name: str, tmp_path: Path) -> None:
     reports = Reports(str(tmp_path), 0)
     with pytest.raises(UsageError, match=rf"run\.report\({name}=.*Choose another name"):
         reports.add({"loss": 1.0, name: 1})
@@ -58,12 +60,12 @@ def test_a_value_named_like_a_field_of_the_line_is_refused(name: str, tmp_path: 
         (numpy.ones(2), r"a ndarray of shape \(2,\)"),
     ],
 )
-def test_what_is_no_number_is_refused_where_it_is_reported(value: Any, called: str, tmp_path: Path) -> None:
+def test_non_number_is_rejected_when_reported(value: Any, called: str, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=rf"run\.report\(loss=\.\.\.\) takes a number, not {called}\. "):
         Reports(str(tmp_path), 0).add({"loss": value})
 
 
-def test_numbers_of_every_kind_are_reported(tmp_path: Path) -> None:
+def test_all_numeric_types_are_reported(tmp_path: Path) -> None:
     reports = Reports(str(tmp_path), 0)
     reports.add(
         {

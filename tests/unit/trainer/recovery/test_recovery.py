@@ -1,4 +1,4 @@
-"""Recovery that is overtaken: a generation may come while the connections of the one before it are being made."""
+"""A newer generation may be announced while a recovery is still connecting the previous one."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
 
 
 class Overtaken:
-    """A worker that connects for OLDER. `during_dial()` runs when its store's socket is known."""
+    """A fake session that connects for OLDER. `during_dial()` runs once the store's socket is registered."""
 
     def __init__(self, during_dial: Callable[[], None] = lambda: None) -> None:
         self.machine = WorkerMachine(1)
@@ -65,14 +65,14 @@ class Overtaken:
         return Session.is_current(self, generation)  # type: ignore[arg-type]
 
 
-def test_nobody_waits_in_the_store_of_a_generation_that_was_over_before_it_was_made() -> None:
+def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
     session: Any = Overtaken()
-    session.hear(NEWER)  # the thread still lets the old groups go: there is nothing of OLDER to cut yet
+    session.hear(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
     with pytest.raises(StoreCut):
         recovery.open_fabric(session, OLDER)
 
 
-def test_groups_that_are_made_for_a_generation_that_is_over_are_cut_at_once(
+def test_fabric_of_superseded_generation_is_aborted_on_creation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(recovery, "make_fabric", Mock())
@@ -86,7 +86,7 @@ def test_groups_that_are_made_for_a_generation_that_is_over_are_cut_at_once(
 
 
 class Receiving(Overtaken):
-    """The same worker, told by the verdict to copy worker 0's state."""
+    """The same session, with a recovery plan to copy worker 0's state."""
 
     def __init__(self) -> None:
         self.fabric = None
@@ -107,10 +107,12 @@ class Receiving(Overtaken):
         return self.todo.popleft()
 
 
-def test_a_generation_between_a_copys_end_and_the_word_of_it_is_entered(
+def test_generation_announced_between_copy_and_its_report_is_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The source dies when it has sent everything: the store is cut under a target that holds its state already."""
+    """The source dies after sending everything, so the store is aborted when the target already has the
+    state.
+    """
     session: Any = Receiving()
     entered: list[Generation] = []
 

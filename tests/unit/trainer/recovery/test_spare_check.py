@@ -1,4 +1,4 @@
-"""What a worker finds of itself: a device that computes, one that does not, and memory."""
+"""The spare check on healthy and faulty devices, and its memory measurements."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keepstep.core.faults import CheckFault
 from keepstep.trainer.recovery import spare_check
 
 
-def test_a_healthy_device_computes_what_is_known_and_memory_is_told() -> None:
+def test_healthy_device_passes_and_reports_free_memory() -> None:
     before = torch.random.get_rng_state()
     finding = spare_check.look(torch.device("cpu"))
     assert finding.trouble == ""
@@ -20,19 +20,19 @@ def test_a_healthy_device_computes_what_is_known_and_memory_is_told() -> None:
     assert torch.equal(before, torch.random.get_rng_state()), "a check draws no random numbers"
 
 
-def test_a_device_that_cannot_compute_is_a_finding_and_no_exception() -> None:
+def test_device_error_is_returned_instead_of_raised() -> None:
     finding = spare_check.look(torch.device("meta"))
     assert "NotImplementedError" in finding.trouble
     assert "\n" not in finding.trouble
 
 
-def test_a_wrong_result_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_result_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_check, "KNOWN_SUM", 1)
-    assert "computes wrongly" in spare_check.look(torch.device("cpu")).trouble
+    assert "computed a wrong result" in spare_check.look(torch.device("cpu")).trouble
 
 
 def before_parking(*, observing: bool) -> list[SpareChecked]:
-    """What a worker tells whose first check fails, when it comes to park. Raises SystemExit when it ends instead."""
+    """Return the events of a worker whose first check fails. Raises SystemExit if the worker exits."""
     told: list[SpareChecked] = []
 
     def leave(reason: str, *, status: int) -> None:
@@ -52,19 +52,19 @@ def before_parking(*, observing: bool) -> list[SpareChecked]:
     return told
 
 
-def test_a_worker_whose_first_check_fails_never_parks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_exits_if_first_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_check, "UNFIT_WAIT_S", 0.01)
     with pytest.raises(SystemExit) as ended:
         before_parking(observing=False)
     assert ended.value.code == 80
 
 
-def test_where_protection_only_observes_it_is_told_and_parks() -> None:
+def test_failed_check_is_only_reported_in_observe_mode() -> None:
     [event] = before_parking(observing=True)
     assert not event.ok and "slot=2,check=bad" in event.detail
 
 
-def test_what_a_process_holds_grows_with_what_it_takes() -> None:
+def test_held_bytes_grows_with_allocations() -> None:
     before = spare_check.held_bytes(torch.device("cpu"))
     taken = torch.ones(64 << 20, dtype=torch.uint8)
     grown = spare_check.held_bytes(torch.device("cpu")) - before

@@ -1,4 +1,6 @@
-"""The line to the agent: it comes back by itself, says again what may have been lost, and gives up in time."""
+"""The agent client reconnects, resends messages that may have been lost, and gives up after the orphan
+timeout.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ WAIT_S = 20.0
 
 
 class FakeAgent:
-    """Listens at a path, welcomes whoever says Hello, remembers what it heard."""
+    """Listens on a Unix socket, answers Hello with Welcome, and records the messages it receives."""
 
     def __init__(self, path: Path, *, orphan_timeout_s: float = 60.0, first: Any = None) -> None:
         self.heard: queue.Queue[Any] = queue.Queue()
@@ -41,7 +43,7 @@ class FakeAgent:
                 hello = self._next(connection)
                 assert isinstance(hello, Hello)
                 self.connections.append(connection)
-                if hello.role == "pulse":  # on which nothing is said
+                if hello.role == "pulse":  # a liveness socket carries no messages
                     continue
                 self._spoken = connection
                 framing.send_frame(connection, codec.encode(self.first))
@@ -69,7 +71,7 @@ class FakeAgent:
 
 
 class Worker:
-    """One link and what it was told."""
+    """An agent client and the messages it received."""
 
     def __init__(self, path: Path) -> None:
         self.messages: queue.Queue[Any] = queue.Queue()
@@ -90,7 +92,7 @@ def resumed(generation: int) -> Resumed:
     return Resumed(worker=3, generation=generation, step=5)
 
 
-def test_a_new_agent_hears_the_newest_of_each_kind_in_the_old_order(path: Path) -> None:
+def test_reconnect_resends_latest_message_of_each_type_in_order(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
     verdict = RecoveryPlanned(
@@ -108,7 +110,7 @@ def test_a_new_agent_hears_the_newest_of_each_kind_in_the_old_order(path: Path) 
     agent.die()
 
 
-def test_a_question_under_way_is_asked_again_and_answered_once(path: Path) -> None:
+def test_pending_fetch_is_resent_and_answered_once(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
     answers: queue.Queue[Fetched] = queue.Queue()
@@ -126,14 +128,14 @@ def test_a_question_under_way_is_asked_again_and_answered_once(path: Path) -> No
     agent.die()
 
 
-def test_the_last_word_of_a_failing_script_waits_until_an_agent_has_heard_it(path: Path) -> None:
+def test_deliver_waits_for_acknowledgement_across_agent_restart(path: Path) -> None:
     agent = FakeAgent(path)
     worker = Worker(path)
     failed = ScriptFailed(worker=3, summary="ValueError", traceback="...")
     delivered = threading.Thread(target=lambda: worker.link.deliver(failed), daemon=True)
     delivered.start()
     assert agent.next() == failed
-    agent.die()  # and with it what it had read and not passed on
+    agent.die()  # loses what it had read but not forwarded
     agent = FakeAgent(path)
     assert agent.next() == failed
     delivered.join(0.2)
@@ -144,14 +146,14 @@ def test_the_last_word_of_a_failing_script_waits_until_an_agent_has_heard_it(pat
     agent.die()
 
 
-def test_without_an_agent_the_process_ends_after_its_time(path: Path) -> None:
+def test_orphan_timeout_fires_without_agent(path: Path) -> None:
     agent = FakeAgent(path, orphan_timeout_s=0.3)
     worker = Worker(path)
     agent.die()
     assert worker.orphaned.get(timeout=WAIT_S) == 0.3
 
 
-def test_a_refused_comeback_is_told_to_the_session(path: Path) -> None:
+def test_rejected_reconnect_is_passed_to_session(path: Path) -> None:
     agent = FakeAgent(path)
     worker = Worker(path)
     agent.die()
@@ -160,6 +162,6 @@ def test_a_refused_comeback_is_told_to_the_session(path: Path) -> None:
     agent.die()
 
 
-def test_an_agent_out_of_reach_at_the_start_is_one_line(path: Path) -> None:
+def test_unreachable_agent_at_startup_raises_protection_error(path: Path) -> None:
     with pytest.raises(ProtectionError, match="cannot be reached"):
         Worker(path)

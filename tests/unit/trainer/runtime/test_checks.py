@@ -1,4 +1,6 @@
-"""A record that cannot be kept costs protection, not the training; in the first steps it is refused."""
+"""A state record that cannot be saved is rejected in the first steps, and later ends protection but not
+training.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ LINEAGE = "0" * 32
 
 
 class Rank:
-    """A recorder with a dict of its own, and what its checks told."""
+    """A recorder with a per-rank dict, and the events that its checks sent."""
 
     def __init__(self, folder: Path, limit: int = 64 << 10) -> None:
         self.told: list[object] = []
@@ -32,7 +34,7 @@ class Rank:
         self.recorder.write_gate(number, LINEAGE, None, 0)
 
 
-def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later(
+def test_oversized_record_is_rejected_early_and_ends_protection_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keepstep.trainer.rank_state.recorder.MAX_STATE_BYTES", 1 << 16)
@@ -51,7 +53,7 @@ def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later
     assert "the limit is 65536" in failed.reason and "per rank own" in failed.reason
 
 
-def test_a_full_memory_is_told_once_and_again_when_records_are_kept_for_a_while(
+def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = Rank(tmp_path)

@@ -1,4 +1,4 @@
-"""However a worker ends by itself, its page says with which status; a signal leaves nothing."""
+"""Every normal exit records its status in the shared-memory segment. A fatal signal records nothing."""
 
 from __future__ import annotations
 
@@ -41,18 +41,18 @@ def run(page: Page, code: str) -> int:
         "import ctypes; ctypes.CDLL(None).exit(9)",
     ],
 )
-def test_the_page_says_what_the_kernel_says(page: Page, code: str) -> None:
+def test_recorded_status_matches_process_exit_status(page: Page, code: str) -> None:
     assert page.exit_status is None
     status = run(page, code)
     assert page.exit_status == status
 
 
-def test_a_signal_leaves_nothing(page: Page) -> None:
+def test_fatal_signal_records_no_status(page: Page) -> None:
     assert run(page, "os.kill(os.getpid(), signal.SIGKILL)") == -9
     assert page.exit_status is None
 
 
-def test_the_end_of_a_forked_child_is_not_the_workers(page: Page) -> None:
+def test_forked_child_does_not_record_its_status(page: Page) -> None:
     code = """
 if (child := os.fork()) == 0: sys.exit(4)
 os.waitpid(child, 0)
@@ -61,7 +61,7 @@ os.kill(os.getpid(), signal.SIGKILL)"""
     assert page.exit_status is None
 
 
-def test_the_finished_step_survives_in_the_page(page: Page) -> None:
+def test_finished_step_is_kept_in_segment(page: Page) -> None:
     assert page.finished_step is None
     page.finished_step = 0
     with Page.open(page.path) as other:

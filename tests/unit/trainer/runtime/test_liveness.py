@@ -1,4 +1,4 @@
-"""Who is killed is felt to be dying long before the kernel says that it is gone."""
+"""Liveness sockets reveal a killed process long before the kernel reports its exit."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ import sys, time
 from keepstep.trainer.runtime import liveness as pulse
 pulse.Pulse(sys.argv[1], b"hello")
 memory = bytearray({MUCH})
-memory[::4096] = bytes(len(memory[::4096]))  # the kernel gives each page when it is written to
+memory[::4096] = bytes(len(memory[::4096]))  # touch each page so that the kernel allocates it
 print("ready", flush=True)
 while True:
     pass
 """
 
 
-def test_two_connections_end_at_once_and_one_of_them_before_its_memory_is_free(tmp_path: Path) -> None:
+def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
         agent.bind(str(tmp_path / "agent"))
         agent.listen()
@@ -56,7 +56,7 @@ def test_two_connections_end_at_once_and_one_of_them_before_its_memory_is_free(t
             pulse.close()
 
 
-def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(tmp_path: Path) -> None:
+def test_liveness_sockets_reconnect_without_leaking_descriptors(tmp_path: Path) -> None:
     path, code = (
         tmp_path / "agent",
         "import sys, time; from keepstep.trainer.runtime import liveness as pulse; ",
@@ -64,7 +64,7 @@ def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(
     code += "pulse.RETRY_S = 0.01; pulse.Pulse(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
     with subprocess.Popen([sys.executable, "-c", code, str(path)], stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None and worker.stdout.readline() == b"\n"
-        time.sleep(0.3)  # some dozens of attempts
+        time.sleep(0.3)  # a few dozen attempts
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
             agent.bind(str(path))
             agent.listen()
@@ -76,7 +76,7 @@ def test_a_pulse_comes_back_to_the_next_agent_and_leaves_nothing_open_meanwhile(
         worker.kill()
 
 
-def test_an_agent_that_is_back_is_not_kept_waiting_for_the_next_attempt(tmp_path: Path) -> None:
+def test_agent_restart_triggers_immediate_reconnect(tmp_path: Path) -> None:
     path, code = (
         tmp_path / "agent",
         "import sys; from keepstep.trainer.runtime import liveness as pulse; pulse.RETRY_S = 600.0; ",
@@ -89,7 +89,7 @@ def test_an_agent_that_is_back_is_not_kept_waiting_for_the_next_attempt(tmp_path
         agent.settimeout(0.2)
         with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as worker:
             assert worker.stdin is not None
-            for _ in range(2):  # each time they are lost, and come again once they are told
+            for _ in range(2):  # each time they are closed, and reconnect when notified
                 pulses: list[socket.socket] = []
                 deadline_s = time.monotonic() + 60
                 while len(pulses) < 2:

@@ -1,7 +1,4 @@
-"""gloo's threads preempt nobody, and the script's own thread stays what it was.
-
-A target that prepares itself yields to those who train, as any user, and nothing of that is left afterwards.
-"""
+"""CPU scheduling: SCHED_BATCH for gloo's threads, and a reversible lower priority for migration targets."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.runtime import priority as niceness
 
 
-def test_the_threads_of_a_group_are_batch_threads_and_their_maker_is_none() -> None:
+def test_only_gloo_threads_use_sched_batch() -> None:
     before, own = set(os.listdir("/proc/self/task")), os.sched_getscheduler(0)
     group = GlooFabric("127.0.0.1").connect(dist.HashStore(), 0, 1, 5.0)
     new = set(os.listdir("/proc/self/task")) - before
@@ -34,12 +31,14 @@ PR_SET_DUMPABLE = 4
 
 
 def share(task: int) -> tuple[int, int]:
-    """What a thread may take of the processor: its priority, and how many cores."""
+    """Return a thread's nice value and the number of cores it may use."""
     return os.getpriority(os.PRIO_PROCESS, task), len(os.sched_getaffinity(task))
 
 
 def session_weight(wanted: int) -> int:
-    """The session's nice value, once it is as wanted or after a while; as wanted where there is no such thing."""
+    """Return the session's nice value once it equals `wanted` or on timeout. Without autogroup, return
+    `wanted`.
+    """
     until_s = time.monotonic() + 5.0
     while niceness.AUTOGROUP.exists():
         found = int(niceness.AUTOGROUP.read_text().split()[-1])
@@ -50,12 +49,12 @@ def session_weight(wanted: int) -> int:
 
 
 def measure(told: Connection, user: int | None) -> None:
-    """In a session of its own: this thread, one that is there before, and a thread and a process started meanwhile."""
+    """In a new session, measure this thread, an existing thread, and a thread and a process started later."""
     os.setsid()
     if user is not None:
         os.setgroups([])
         os.setuid(user)
-        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)  # as after exec: /proc/self is its own
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)  # as after exec, so that it owns /proc/self
     ends, tasks = threading.Event(), []
 
     def start_thread() -> None:
@@ -87,7 +86,7 @@ def measure(told: Connection, user: int | None) -> None:
 
 
 @pytest.mark.parametrize("user", [None, NOBODY], ids=["as whoever tests", "as an ordinary user"])
-def test_it_yields_with_all_that_it_starts_and_comes_forward_with_all_of_it(user: int | None) -> None:
+def test_priority_is_lowered_and_restored_for_all_threads_and_children(user: int | None) -> None:
     if user is not None and os.getuid() != 0:
         pytest.skip("only root can become somebody else")
     context = multiprocessing.get_context("fork")
