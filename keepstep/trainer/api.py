@@ -27,7 +27,7 @@ from keepstep.trainer.data.loader_workers import keep_belongings
 from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.process_group import BACKEND_NAME, register
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.distributed.replay_log import Journal
+from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.loop.loop import Loop
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.unmanaged import UnmanagedUpdates, track_joins
@@ -35,8 +35,8 @@ from keepstep.trainer.migration.source import Lender
 from keepstep.trainer.parallel.pipelines import begin_every_step_clean
 from keepstep.trainer.parallel.wrappers import note_new_ones, with_built
 from keepstep.trainer.rank_state.recorder import check_per_rank
-from keepstep.trainer.recovery.promotion import Promotion, fetch_journal, tell_journal
-from keepstep.trainer.recovery.recovery import connect_group, meet, open_fabric
+from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
+from keepstep.trainer.recovery.recovery import connect_group, open_fabric, rendezvous
 from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import devices, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
@@ -46,7 +46,7 @@ from keepstep.trainer.runtime.faults import Faults, read_check_faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.shutdown import Ends, decides_on_rubbish
+from keepstep.trainer.runtime.shutdown import ExitHooks, has_invalid_results
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
 from keepstep.trainer.torch_internals import NCCL, supports_hot_spares, unavailable
@@ -84,7 +84,7 @@ class _Worker:
     session: Session
     progress: Progress
     faults: Faults
-    lender: Lender
+    migration_source: Lender
     promotion: Promotion
     reports: Reports
     unmanaged: UnmanagedUpdates
@@ -134,7 +134,7 @@ def init(
         # multiprocessing uses the same flag to detect that a new process is still importing the script.
         if getattr(multiprocessing.current_process(), "_inheriting", False):
             raise UsageError(SPAWNED)
-        output.outlive_full_disk()
+        output.tolerate_full_disk()
     disabled = os.environ.get("KEEPSTEP_DISABLE") == "1"
     backend = devices.resolve_backend(backend)
     if disabled or not launched:
@@ -155,14 +155,14 @@ def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:
     session = Session(Identity.from_environment())
-    progress, faults, lender = Progress(), Faults.from_environment(session), Lender(session)
+    progress, faults, migration_source = Progress(), Faults.from_environment(session), Lender(session)
     spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
-    ends = Ends(session, progress)
-    session.on_device_error = ends.device_failed
-    session.subscribe(DumpStacks, lambda _: ends.dump_stacks())
-    session.subscribe(CheckSpare, lambda _: spare_check.again())
-    session.subscribe(ServeMigration, lambda order: lender.begin(order.target))
-    session.subscribe(KeepPerRank, lambda order: session.protected.diverged.pending.extend(order.names))
+    exit_hooks = ExitHooks(session, progress)
+    session.on_device_error = exit_hooks.device_failed
+    session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
+    session.subscribe(CheckSpare, lambda _: spare_check.recheck())
+    session.subscribe(ServeMigration, lambda message: migration_source.begin(message.target))
+    session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
     session.start()
     enter_init(session)
     keep_belongings(os.path.dirname(session.identity.socket_path), session.identity.page_path)
@@ -178,7 +178,7 @@ def _init_protected(
         for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
             session.say(notice)
     session.page.enter(Phase.PARKED)
-    spare_check.before_parking()
+    spare_check.run_initial_check()
     if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
         devices.select_cuda_device(backend)
     session.link.send(WorkerIdle(worker=session.worker, readiness="warm", pid=os.getpid()))
@@ -195,18 +195,18 @@ def _init_protected(
         progress.resumption_due = generation.number > 0
         _start_fresh(session, generation)
     else:
-        rank = _rehearsal_rank(session) if generation is None else _rank_in(session, generation)
+        rank = _warmup_rank(session) if generation is None else _rank_in(session, generation)
         session.rehearsing = True
         groups.settle(solo=True)
-        groups.journal = fetch_journal(session, rank)
+        groups.replay_log = fetch_replay_log(session, rank)
     set_rank_environment(rank, provisional=generation is None)
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
     if not session.rehearsing:
-        session.tell(Connected(generation=session.generation_number))
+        session.dispatch(Connected(generation=session.generation_number))
     reports = Reports(session.identity.run_dir, session.worker)
     unmanaged = UnmanagedUpdates(session, reports)
     promotion = Promotion(session, rank, on_rank_change, symmetric=symmetric)
-    return Run(_Worker(session, progress, faults, lender, promotion, reports, unmanaged))
+    return Run(_Worker(session, progress, faults, migration_source, promotion, reports, unmanaged))
 
 
 def _connect_new_group(session: Session, group: Any) -> None:
@@ -221,7 +221,7 @@ def _connect_new_group(session: Session, group: Any) -> None:
         session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
         if session.groups.place is not Place.SETUP:
             raise
-        session.strand()
+        session.await_restart()
 
 
 def _rank_in(session: Session, generation: Generation) -> int:
@@ -231,9 +231,9 @@ def _rank_in(session: Session, generation: Generation) -> int:
     return rank
 
 
-def _rehearsal_rank(session: Session) -> int:
+def _warmup_rank(session: Session) -> int:
     if session.prepare is not None:
-        priority.step_back()
+        priority.deprioritize()
         return session.prepare.rank
     assert session.standby is not None
     return session.standby.rehearse_rank
@@ -250,15 +250,15 @@ def _start_fresh(session: Session, generation: Generation) -> None:
         raise ProtectionError(f"expected Connect as the first action of a fresh generation, got {action}")
     try:
         open_fabric(session, generation)
-        meet(session, generation)
+        rendezvous(session, generation)
     except (ProtectionError, TimeoutError) as error:
         session.groups.poison(f"setup: {error}")
-        session.strand()
+        session.await_restart()
     groups = session.groups
-    groups.journal = Journal()
+    groups.replay_log = ReplayLog()
     groups.settle(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
     if groups.poisoned:
-        session.strand()
+        session.await_restart()
 
 
 def _end_setup(session: Session) -> None:
@@ -301,7 +301,7 @@ class Run:
         )
         self._finishes = 0
         self._on_promote: list[Callable[[int], None]] = []
-        self._told_of_gpus = False
+        self._warned_of_gpus = False
         self._warned_of_report = False
         self._collectives_at_end: int | None = None  # this rank's count when it left the loop
 
@@ -382,8 +382,8 @@ class Run:
             return torch.device("cpu")
         if self._session is None or self._session.device_type == "cuda":
             return devices.local_cuda_device()
-        if not self._told_of_gpus:
-            self._told_of_gpus = True
+        if not self._warned_of_gpus:
+            self._warned_of_gpus = True
             self._session.say(GPUS_UNUSED)
         return torch.device("cpu")
 
@@ -517,20 +517,20 @@ class Run:
             worker.reports,
             progress=worker.progress,
             faults=worker.faults,
-            lender=worker.lender,
+            migration_source=worker.migration_source,
             cursor=cursor,
             until=until,
             become_rank=worker.promotion.become_rank,
-            take_over=self._promoted,
+            on_promoted=self._promoted,
         )
-        tell_journal(session)
+        send_replay_log(session)
         begin_every_step_clean()
         if not session.rehearsing:
             _end_setup(session)
         session.groups.close_loop = self._close_loop
-        return watch_unregistered(self._walk(worker, self._loop, unprotected), session, loader)
+        return watch_unregistered(self._iterate(worker, self._loop, unprotected), session, loader)
 
-    def _walk(
+    def _iterate(
         self, worker: _Worker, loop: Loop, unprotected: Callable[[str], Iterator[Any]]
     ) -> Iterator[Step]:
         session = worker.session
@@ -565,10 +565,10 @@ class Run:
         """After a `break`, wait until every rank has left the loop."""
         assert self._loop is not None
         session, progress = self._loop.session, self._loop.progress
-        if not progress.closed_gates and decides_on_rubbish(session, progress):
+        if not progress.closed_gates and has_invalid_results(session, progress):
             session.leave("the script left its loop based on an aborted step", status=EXIT_PEER_LOST)
         while not progress.closed_gates:
-            self._loop.pass_empty_gate()
+            self._loop.pass_final_barrier()
         session.set_past_barriers(True)
 
     def report(self, **values: Any) -> None:
@@ -602,7 +602,7 @@ class Run:
         if worker is None or not worker.session.live:
             return
         try:
-            if self._loop is not None and self._loop.in_block and self._loop.gate.passed:
+            if self._loop is not None and self._loop.in_block and self._loop.barrier.passed:
                 raise UsageError(LATE_REPORT)
             worker.reports.add(values)
         except UsageError as error:
@@ -649,12 +649,12 @@ class Run:
         ):  # one barrier ends the loop, plus one per call
             if self.rank == 0 and not done:
                 session.page.enter(Phase.ASIDE)
-                session.groups.settle(place=Place.LAST_WORK)
+                session.groups.settle(place=Place.FINISH)
                 try:
                     work()
                 except StepInterrupted:
                     pass
                 else:
                     done = True
-            self._loop.pass_empty_gate()
+            self._loop.pass_final_barrier()
         session.set_past_barriers(True)

@@ -22,11 +22,11 @@ from keepstep.core.types import Generation
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer import passthrough
-from keepstep.trainer.distributed.gloo import await_rest
+from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.runtime import devices
-from keepstep.trainer.runtime.agent_client import Identity, Link
-from keepstep.trainer.runtime.exit_status import leave_status
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
+from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.peer_client import Directory
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.wire.messages import Fenced
@@ -117,13 +117,13 @@ def init(
     return _current
 
 
-def _end_groups() -> None:
+def _destroy_groups() -> None:
     """Destroy the process group once gloo's threads are idle.
 
     They must not be active during interpreter teardown, and a model may keep the group alive after it is
     destroyed.
     """
-    await_rest()
+    wait_until_idle()
     if dist.is_initialized():
         dist.destroy_process_group()
 
@@ -135,56 +135,56 @@ class _Worker:
         self._identity = Identity.from_environment()
         tls = TlsFiles.from_environment()
         self._directory = Directory(self._identity, None if tls is None else tls.client())
-        self._named = threading.Event()
+        self._assigned = threading.Event()
         self._generation: Generation | None = None
-        self._page = Page.open(self._identity.page_path)
-        self._link = Link(self._identity, self._hear, self._orphaned)
+        self._segment = Page.open(self._identity.page_path)
+        self._link = AgentClient(self._identity, self._on_message, self._orphaned)
 
     def start(self, backend: str | None) -> None:
         """Report that this worker is unprotected, wait for a rank and create the default process group."""
         worker = self._identity.worker
         sys.stderr.write(f"keepstep: worker {worker} runs unprotected: {REASON}\n")
         sys.stderr.flush()
-        leave_status(self._identity.page_path)
-        self._page.enter(Phase.PARKED)
+        install_status_writer(self._identity.page_path)
+        self._segment.enter(Phase.PARKED)
         self._link.start()
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))
         self._link.send(WorkerIdle(worker=worker, readiness="warm", pid=os.getpid()))
-        while not self._named.wait(1.0):  # the agent client exits the process if the agent is lost
+        while not self._assigned.wait(1.0):  # the agent client exits the process if the agent is lost
             pass
         generation = self._generation
         assert generation is not None
         rank = generation.rank_of(worker)
         assert rank is not None
-        self._page.generation = generation.number
-        self._page.enter(Phase.SETUP)
+        self._segment.generation = generation.number
+        self._segment.enter(Phase.SETUP)
         store = AgentStore(f"g{generation.number}/unprotected/")
         store.connect(self._directory.dial_store(generation))
         set_rank_environment(rank)
         dist.init_process_group(backend, store=store, rank=rank, world_size=self._link.welcome.world_size)
-        atexit.register(_end_groups)
+        atexit.register(_destroy_groups)
 
-    def _hear(self, message: Any) -> None:
+    def _on_message(self, message: Any) -> None:
         match message:
             case Announce(generation=generation):
                 self._directory.note(message)
                 if self._generation is None and self._identity.worker in generation.members:
                     if not generation.fresh:
-                        self._leave("an unprotected worker cannot take over a rank", EXIT_FENCED)
+                        self._exit_worker("an unprotected worker cannot take over a rank", EXIT_FENCED)
                     self._generation = generation
-                    self._named.set()
+                    self._assigned.set()
             case Fenced(reason=reason):
-                self._leave(reason, EXIT_FENCED)
+                self._exit_worker(reason, EXIT_FENCED)
             case Release() if self._generation is None:
-                self._leave("the job has finished", 0)
+                self._exit_worker("the job has finished", 0)
             case _:
                 pass
 
     def _orphaned(self, alone_s: float) -> None:
-        self._leave(f"no agent for {alone_s:.0f} s", EXIT_ORPHANED)
+        self._exit_worker(f"no agent for {alone_s:.0f} s", EXIT_ORPHANED)
 
-    def _leave(self, reason: str, status: int) -> None:
+    def _exit_worker(self, reason: str, status: int) -> None:
         sys.stderr.write(f"keepstep: worker {self._identity.worker} exits: {reason}\n")
         sys.stderr.flush()
-        self._page.exit_status = status
+        self._segment.exit_status = status
         os._exit(status)

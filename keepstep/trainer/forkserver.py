@@ -21,65 +21,65 @@ from typing import Any
 
 from keepstep.trainer.runtime.forked_exit import keep_inherited, work_and_end
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, recording_rank_reads
-from keepstep.trainer.runtime.script_runner import run, show_as
+from keepstep.trainer.runtime.script_runner import run, set_proc_cmdline
 from keepstep.trainer.runtime.spare_start import wait_for_rank
 
-MOST_BYTES = 1 << 20  # the socket's own limit is lower
-OWN = ("keepstep.trainer.api",)  # every protected script imports these
+MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
+KEEPSTEP_MODULES = ("keepstep.trainer.api",)  # every protected script imports these
 
 
 def serve(agent: socket.socket) -> dict[str, Any]:
     """Fork a worker for each request, and return the request in the child. Exit when the agent disconnects."""
     children: set[int] = set()
     while True:
-        data, descriptors, _, _ = socket.recv_fds(agent, MOST_BYTES, 2)
+        data, descriptors, _, _ = socket.recv_fds(agent, MAX_REQUEST_BYTES, 2)
         if not data:
             os._exit(0)
-        order = json.loads(data)
-        if "reap" in order:
+        request = json.loads(data)
+        if "reap" in request:
             # Until the child is reaped, its PID is not reused and the agent can read its exit status.
-            if order["reap"] in children:
-                os.waitpid(order["reap"], 0)
-                children.discard(order["reap"])
+            if request["reap"] in children:
+                os.waitpid(request["reap"], 0)
+                children.discard(request["reap"])
             continue
-        ready, told = os.pipe()
+        ready, error_fd = os.pipe()
         pid = os.fork()
         if pid == 0:
             os.close(ready)
             agent.close()
-            _become(order, descriptors, told)
-            return dict(order)
-        os.close(told)
+            _set_up_worker(request, descriptors, error_fd)
+            return dict(request)
+        os.close(error_fd)
         for descriptor in descriptors:
             os.close(descriptor)
         with os.fdopen(ready, encoding="utf-8") as answer:
-            trouble = answer.read()  # EOF once the child is set up
-        if trouble:
+            problem = answer.read()  # EOF once the child is set up
+        if problem:
             os.waitpid(pid, 0)
         else:
             children.add(pid)
-        agent.send(json.dumps({"error": trouble} if trouble else {"pid": pid}).encode())
+        agent.send(json.dumps({"error": problem} if problem else {"pid": pid}).encode())
 
 
-def _become(order: Mapping[str, Any], descriptors: Sequence[int], told: int) -> None:
+def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error_fd: int) -> None:
     """Set up the forked child as a worker. On an error, write it to `error_fd` and exit."""
     try:
         os.setsid()
-        os.chdir(order["directory"] or ".")
+        os.chdir(request["directory"] or ".")
         for descriptor, number in zip(descriptors, (1, 2), strict=True):
             os.dup2(descriptor, number)
             os.close(descriptor)
-        if order.get("cpus"):
-            os.sched_setaffinity(0, order["cpus"])
-        environment = order["environment"]
+        if request.get("cpus"):
+            os.sched_setaffinity(0, request["cpus"])
+        environment = request["environment"]
         for name in os.environ.keys() - environment.keys():
             del os.environ[name]
         os.environ.update(environment)
-        show_as(order["command"], environment)
+        set_proc_cmdline(request["command"], environment)
     except OSError as error:
-        os.write(told, str(error).encode())
+        os.write(error_fd, str(error).encode())
         os._exit(1)
-    os.close(told)
+    os.close(error_fd)
 
 
 def _cuda_is_initialized() -> bool:
@@ -98,7 +98,7 @@ def main(agent: socket.socket, modules: str) -> None:
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
-        for name in (*modules.split(","), *OWN):
+        for name in (*modules.split(","), *KEEPSTEP_MODULES):
             try:
                 importlib.import_module(name)
             except Exception as error:
@@ -111,7 +111,7 @@ def main(agent: socket.socket, modules: str) -> None:
     gc.enable()
     agent.send(json.dumps({"ready": True}).encode())
     inherited = keep_inherited()
-    order = serve(agent)
+    request = serve(agent)
     for name in sorted(early_readers):
         print(
             f"keepstep: warning: {name} looked for its rank when it was preloaded, before any rank was known: "
@@ -120,7 +120,7 @@ def main(agent: socket.socket, modules: str) -> None:
         )
     if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
         guard_rank_variables(wait_for_rank)
-    work_and_end(lambda: run(order["command"]), inherited)
+    work_and_end(lambda: run(request["command"]), inherited)
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ class PlainLoop:
     """
 
     def __init__(self, loader: Any, epochs: int | None, until: int | None) -> None:
-        self._batches = self._walk(loader, epochs)
+        self._batches = self._iterate(loader, epochs)
         self._until = until
         self._updates = 0
         self._seen = 0
@@ -75,7 +75,7 @@ class PlainLoop:
         self._scaled_step = torch.amp.GradScaler.step
         torch.amp.GradScaler.step = self._counted(self._scaled_step)  # type: ignore[method-assign]
 
-    def _walk(self, loader: Any, epochs: int | None) -> Iterator[Any]:
+    def _iterate(self, loader: Any, epochs: int | None) -> Iterator[Any]:
         epoch, set_epoch = 0, epoch_setter(loader)
         while epochs is None or epoch < epochs:
             if loader is None:

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from keepstep.errors import StepInterrupted, UsageError
-from keepstep.trainer.distributed.interrupt import end_forwards
+from keepstep.trainer.distributed.interrupt import run_always_call_hooks
 from keepstep.trainer.distributed.registry import Place
 
 
@@ -92,8 +92,8 @@ class Step:
             ```
         """
         # Code after a committed block is never retried, so a replacement would not join its collectives.
-        behind = self._entered and self.loop.barrier_passed
-        return Aside(self.loop, Place.OUTSIDE if behind else Place.ASIDE)
+        after_commit = self._entered and self.loop.barrier_passed
+        return Aside(self.loop, Place.OUTSIDE if after_commit else Place.ASIDE)
 
     def __enter__(self) -> Any:
         """Begin the block.
@@ -116,7 +116,7 @@ class Step:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         if isinstance(error, StepInterrupted):
-            end_forwards(error)
+            run_always_call_hooks(error)
         return self.loop.leave_block(error)
 
 

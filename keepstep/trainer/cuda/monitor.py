@@ -76,7 +76,7 @@ class Monitor:
     def _abort(self) -> None:
         session, fabric = self._session, self._fabric
         limit_s = timeout_s(session, "abort")
-        if not fabric.abort(limit_s, float(os.environ[SETUP_TIMEOUT])):
+        if not fabric.abort_communicators(limit_s, float(os.environ[SETUP_TIMEOUT])):
             session.leave(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
         if not fabric.drain(limit_s):
             text = f"a kernel is stuck: {fabric.device} is still busy {limit_s:g} s after NCCL was aborted"

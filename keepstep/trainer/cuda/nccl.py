@@ -1,7 +1,7 @@
 """The NCCL communicators of one generation: creating, checking and aborting them.
 
 An abort releases NCCL's kernels with invalid data in their outputs, and PyTorch then reports success. The fabric is
-therefore marked as cut before any abort, and only work that was seen complete before that mark has succeeded.
+therefore marked as aborting before any abort, and only work that was seen complete before that mark has succeeded.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class NcclFabric(GlooFabric):
         self.aborting.set()
         return super().cut()
 
-    def abort(self, timeout_s: float, setup_timeout_s: float) -> bool:
+    def abort_communicators(self, timeout_s: float, setup_timeout_s: float) -> bool:
         """Abort all communicators concurrently, since one can block behind another. False on timeout."""
         if self._aborted_flag is not None:
             self._aborted_flag.fill_(True)

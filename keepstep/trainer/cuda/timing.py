@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import torch
 
-from keepstep.trainer.distributed.work import Waits
+from keepstep.trainer.distributed.work import WaitTimer
 
 if TYPE_CHECKING:
-    from keepstep.trainer.loop.commit_barrier import Gate
+    from keepstep.trainer.loop.commit_barrier import CommitBarrier
     from keepstep.trainer.runtime.session import Session
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MOST_WAITS = 2048  # per step; further waits count as compute time, on all ranks alike
-MOST_STEPS = 8  # unread steps kept while the host is ahead of the GPU; older ones are dropped
+MAX_WAITS = 2048  # per step; further waits count as compute time, on all ranks alike
+MAX_UNREAD_STEPS = 8  # unread steps kept while the host is ahead of the GPU; older ones are dropped
 
 
 class _Step:
@@ -41,14 +41,14 @@ class _Step:
         self.waits: list[tuple[Any, Any]] = []
 
 
-class DeviceWaits(Waits):
+class DeviceWaitTimer(WaitTimer):
     """A `WaitTimer` that uses device events. `device` is `torch.cuda`, or an object with the same interface."""
 
     def __init__(self, device: Any, generation: Callable[[], int]) -> None:
         self._device, self._generation = device, generation
         self._stream: Any = None
         self._step: _Step | None = None  # the current step; None until the first one has ended
-        self._ahead: deque[_Step] = deque(maxlen=MOST_STEPS)
+        self._unread: deque[_Step] = deque(maxlen=MAX_UNREAD_STEPS)
         self._free: list[Any] = []
         self._bucket: Any = None  # event after the latest bucket handed to C++, until the next wait
         self._waiting = False
@@ -58,19 +58,19 @@ class DeviceWaits(Waits):
     def around(self, wait: Callable[P, T]) -> Callable[P, T]:
         """Wrap `wait` to record how long it stalls the device. Only the outermost of nested waits counts."""
 
-        def noted(*args: P.args, **kwargs: P.kwargs) -> T:
+        def timed(*args: P.args, **kwargs: P.kwargs) -> T:
             step = self._step
-            if self._waiting or step is None or not self._may_note(step):
+            if self._waiting or step is None or not self._can_record(step):
                 return wait(*args, **kwargs)
             self._waiting = True
-            began, self._bucket = self._bucket or self._mark(), None
+            began, self._bucket = self._bucket or self._record_event(), None
             try:
                 return wait(*args, **kwargs)
             finally:
                 self._waiting = False
-                step.waits.append((began, self._mark()))
+                step.waits.append((began, self._record_event()))
 
-        return noted
+        return timed
 
     def on_stream(self, wait: Callable[[], None], stream: Any = None) -> None:
         """Call `wait`, and note it if it blocks the compute stream. `stream` defaults to the current one."""
@@ -85,13 +85,13 @@ class DeviceWaits(Waits):
 
     @handed_ns.setter
     def handed_ns(self, when_ns: int) -> None:
-        if when_ns and self._step is not None and self._may_note(self._step):
-            self._bucket = self._mark(self._bucket)
+        if when_ns and self._step is not None and self._can_record(self._step):
+            self._bucket = self._record_event(self._bucket)
 
     def end(self, began_ns: int) -> None:
         """End the wait in C++ that follows the latest bucket. `around` has already recorded other waits."""
         if self._bucket is not None and self._step is not None:
-            self._step.waits.append((self._bucket, self._mark()))
+            self._step.waits.append((self._bucket, self._record_event()))
             self._bucket = None
 
     def take(self, spent_ns: int) -> int:
@@ -101,22 +101,22 @@ class DeviceWaits(Waits):
         """
         if self._stream is None:
             self._stream = self._device.current_stream()
-        generation, now, step = self._generation(), self._mark(), self._step
+        generation, now, step = self._generation(), self._record_event(), self._step
         if step is not None and step.generation == generation:
             step.ended = now
-            self._ahead.append(step)
+            self._unread.append(step)
         else:
-            self._ahead.clear()
+            self._unread.clear()
         self._step, self._bucket = _Step(now, generation), None
-        while self._ahead and self._ahead[0].ended.query():
-            self._computed_ns = self._read(self._ahead.popleft())
+        while self._unread and self._unread[0].ended.query():
+            self._computed_ns = self._read(self._unread.popleft())
         return self._computed_ns
 
-    def _may_note(self, step: _Step) -> bool:
+    def _can_record(self, step: _Step) -> bool:
         # Recording an event during a capture would break the script's CUDA graph.
-        return len(step.waits) < MOST_WAITS and not self._device.is_current_stream_capturing()
+        return len(step.waits) < MAX_WAITS and not self._device.is_current_stream_capturing()
 
-    def _mark(self, event: Any = None) -> Any:
+    def _record_event(self, event: Any = None) -> Any:
         """Record `event`, or one from the pool, after all queued work, and return it."""
         if event is None:
             event = self._free.pop() if self._free else self._device.Event(enable_timing=True)
@@ -133,11 +133,11 @@ class DeviceWaits(Waits):
         return max(0, round(own_ms * 1e6))
 
 
-def install(session: Session, gate: Gate, device: Any = torch.cuda) -> None:
+def install(session: Session, barrier: CommitBarrier, device: Any = torch.cuda) -> None:
     """Measure all waits of this rank with device events from now on."""
-    waits = DeviceWaits(device, lambda: session.generation_number)
+    waits = DeviceWaitTimer(device, lambda: session.generation_number)
     session.groups.waits = waits
-    gate._reduce = waits.around(gate._reduce)  # type: ignore[method-assign]
+    barrier._reduce = waits.around(barrier._reduce)  # type: ignore[method-assign]
     if device is torch.cuda:
         wait_event = device.Stream.wait_event
         device.Stream.wait_event = lambda stream, event: waits.on_stream(

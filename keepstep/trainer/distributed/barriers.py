@@ -33,7 +33,7 @@ _HEAD_BYTES = mmap.PAGESIZE
 # Ranks with a core each usually arrive within this time, so spinning is cheaper than sleeping.
 _SPIN_NS = 150_000
 # After that, each sleep lasts this fraction of the wait so far, up to the maximum.
-_NAP_PART, _LONGEST_NAP_S = 1 / 16, 0.002
+_SLEEP_FRACTION, _MAX_SLEEP_S = 1 / 16, 0.002
 
 
 class _Words:
@@ -52,7 +52,7 @@ class _Words:
         self._map.close()
 
 
-class NodeGate:
+class LocalBarrier:
     """This rank's shared-memory barrier for one generation.
 
     `own` is the path of its segment, and `others` are those of the other ranks. Raises OSError if one cannot
@@ -87,7 +87,7 @@ class NodeGate:
                     return None
                 waited_ns = time.monotonic_ns() - began_ns
                 if waited_ns >= self._spin_ns:
-                    time.sleep(min(_LONGEST_NAP_S, _NAP_PART * waited_ns * 1e-9))
+                    time.sleep(min(_MAX_SLEEP_S, _SLEEP_FRACTION * waited_ns * 1e-9))
             ahead = max(ahead, seen & ((1 << _VALUE_BITS) - 1))
         return self._base + ahead if ahead else 0
 
@@ -97,22 +97,22 @@ class NodeGate:
             words.close()
 
 
-GATE_TAG = (1 << 31) - 1  # the largest tag that gloo accepts; scripts may use any other
+BARRIER_TAG = (1 << 31) - 1  # the largest tag that gloo accepts; scripts may use any other
 _CPU = torch.device("cpu")
 
 
 class _Round:
     """One send and one receive. No two rounds have the same peers, so one tag suffices."""
 
-    __slots__ = ("after", "before", "heard", "receive", "told")
+    __slots__ = ("after", "before", "incoming", "outgoing", "receive")
 
     def __init__(self, after: int, before: int) -> None:
         self.after, self.before = after, before
-        self.told, self.heard = (torch.zeros(1, dtype=torch.int64) for _ in range(2))
+        self.outgoing, self.incoming = (torch.zeros(1, dtype=torch.int64) for _ in range(2))
         self.receive: Any = None
 
 
-class FarGate:
+class NetworkBarrier:
     """This rank's barrier over the inner world group of one generation. Raises RuntimeError if the group
     fails.
     """
@@ -124,26 +124,26 @@ class FarGate:
             _Round((rank + (1 << k)) % size, (rank - (1 << k)) % size) for k in range((size - 1).bit_length())
         ]
         self.largest = 0  # the result, once the barrier has completed
-        self._expect()
+        self._post_receives()
 
     def contribute(self, value: int) -> ThreadedWork:
         """Contribute `value`, and return a work that completes when all ranks have contributed."""
         self.largest = value
         return ThreadedWork(self._reduce)
 
-    def _expect(self) -> None:
+    def _post_receives(self) -> None:
         # gloo only sends once the receive is posted. Posting it now takes that latency out of the next
         # barrier.
         for one in self._rounds:
-            one.receive = self._peers.recv([one.heard], one.before, GATE_TAG)
+            one.receive = self._peers.recv([one.incoming], one.before, BARRIER_TAG)
 
     def _reduce(self) -> None:
         sends = []
         for one in self._rounds:
-            one.told.fill_(self.largest)
-            sends.append(self._peers.send([one.told], one.after, GATE_TAG))
+            one.outgoing.fill_(self.largest)
+            sends.append(self._peers.send([one.outgoing], one.after, BARRIER_TAG))
             one.receive.wait(OPERATION_TIMEOUT)
-            self.largest = max(self.largest, int(one.heard))
+            self.largest = max(self.largest, int(one.incoming))
         for send in sends:
             send.wait(OPERATION_TIMEOUT)
-        self._expect()
+        self._post_receives()

@@ -44,7 +44,7 @@ class BucketGroup(dist.ProcessGroup):
         self._elastic = elastic
         self.backend: Any = None  # the inner group's gloo backend: saves a dispatch per bucket
         self.layout: list[list[int]] | None = None
-        self._heard: list[list[int]] = []  # the parts received so far in the current rebuild
+        self._parts: list[list[int]] = []  # the parts received so far in the current rebuild
 
     def getRank(self) -> int:  # noqa: N802 - torch's name
         return self._elastic.getRank()
@@ -61,12 +61,14 @@ class BucketGroup(dist.ProcessGroup):
         registry = elastic.registry
         if not registry.open or (self.backend is None and not self._find_backend()):
             return elastic.collective("allreduce", (tensors, options), {})
-        place = elastic.note(_ALLREDUCE, byte_count(tensors))
+        place = elastic.record_start(_ALLREDUCE, byte_count(tensors))
         try:
             work = self.backend.allreduce(tensors, options)
         except RuntimeError as error:
-            return elastic.refused("allreduce", (tensors, options), place, error)
-        registry.outstanding.append(Operation(work, elastic, "allreduce", (tensors,), place, lent=True))
+            return elastic.start_failed("allreduce", (tensors, options), place, error)
+        registry.outstanding.append(
+            Operation(work, elastic, "allreduce", (tensors,), place, awaited_in_cpp=True)
+        )
         registry.waits.handed_ns = time.monotonic_ns()
         return work
 
@@ -75,18 +77,18 @@ class BucketGroup(dist.ProcessGroup):
         failure.
         """
         (part,) = tensors
-        heard, self._heard = self._heard, []
+        parts, self._parts = self._parts, []
         if self.layout is not None:
-            part.copy_(torch.tensor(self.layout[len(heard)]))
+            part.copy_(torch.tensor(self.layout[len(parts)]))
         else:
             self._elastic.collective("broadcast", (tensors, options), {}).wait()
             if self._elastic.registry.poisoned:
                 raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
-        heard.append(part.tolist())
-        if len(heard) == _LAYOUT_PARTS:
-            self.layout = heard
+        parts.append(part.tolist())
+        if len(parts) == _LAYOUT_PARTS:
+            self.layout = parts
         else:
-            self._heard = heard
+            self._parts = parts
         return DoneWork(tensors)
 
     def _find_backend(self) -> bool:
@@ -97,7 +99,7 @@ class BucketGroup(dist.ProcessGroup):
         return self.backend is not None
 
 
-def _handed_on(name: str) -> Callable[..., Any]:
+def _forward_to_elastic(name: str) -> Callable[..., Any]:
     def collective(self: BucketGroup, *arguments: Any, **options: Any) -> Any:
         return self._elastic.collective(name, arguments, options)
 
@@ -107,7 +109,7 @@ def _handed_on(name: str) -> Callable[..., Any]:
 
 for _name in fake_collectives.ANSWERS:
     if _name not in vars(BucketGroup):
-        setattr(BucketGroup, _name, _handed_on(_name))
+        setattr(BucketGroup, _name, _forward_to_elastic(_name))
 
 
 def hand_over(modules: Iterable[nn.Module]) -> None:
@@ -120,7 +122,7 @@ def hand_over(modules: Iterable[nn.Module]) -> None:
             wrapper.reducer._update_process_group(_groups[wrapper])
 
 
-def tell_layouts(store: dist.Store) -> None:
+def publish_layouts(store: dist.Store) -> None:
     """Publish the known layouts, which are equal on all members, before the rendezvous. Store errors
     propagate.
     """

@@ -136,7 +136,7 @@ ANSWERS: dict[str, Callable[..., None]] = {
 }
 
 
-def answer(name: str, size: int, rank: int, arguments: Sequence[Any]) -> None:
+def fill_outputs(name: str, size: int, rank: int, arguments: Sequence[Any]) -> None:
     """Fill the outputs of collective `name` as if every peer were a copy of this rank."""
     with torch.no_grad():
         ANSWERS[name](size, rank, *arguments)

@@ -43,15 +43,13 @@ BACKEND = dist.ProcessGroup.BackendType
 OPERATION_TIMEOUT = timedelta(days=7)
 # By this time every live member has received the new generation.
 HOLD_S = 5.0
-LOOK_S = 0.005
+POLL_S = 0.005
 
 # The destructors of devices and groups join their threads. A forked child (a DataLoader worker) inherits the
 # objects without the threads, so it must never free them, even by garbage collection.
 _with_threads: weakref.WeakSet[Any] = weakref.WeakSet()
-_held_in_a_fork: list[Any] = []
-os.register_at_fork(
-    before=lambda: _held_in_a_fork.extend(_with_threads), after_in_parent=_held_in_a_fork.clear
-)
+_kept_in_child: list[Any] = []
+os.register_at_fork(before=lambda: _kept_in_child.extend(_with_threads), after_in_parent=_kept_in_child.clear)
 
 
 def _descriptors() -> Iterator[tuple[int, int]]:
@@ -89,7 +87,7 @@ def _listening_ports() -> set[int]:
     return ports
 
 
-def _shut(connection: socket.socket) -> bool:
+def _shut_down_reads(connection: socket.socket) -> bool:
     """Shut down the read side. Return False if the connection had already ended."""
     try:
         connection.shutdown(socket.SHUT_RD)
@@ -109,11 +107,11 @@ class GlooFabric:
         self._ports = _listening_ports() - before
         self._peers: set[tuple[str, int]] = set()
         self._held: dict[int, socket.socket] = {}  # by inode
-        self._cutting = threading.Lock()
-        self.is_cut = False
-        self.is_over = False  # aborted, and pending operations will never complete
-        self.is_left = False  # replaced by a newer fabric, so no step waits for this one
-        self.on_over: Callable[[], None] = lambda: None
+        self._abort_lock = threading.Lock()
+        self.is_aborted = False
+        self.is_quiesced = False  # aborted, and pending operations will never complete
+        self.is_replaced = False  # replaced by a newer fabric, so no step waits for this one
+        self.on_quiesced: Callable[[], None] = lambda: None
         self.on_hangup: Callable[[str], bool] = lambda host: True  # called repeatedly until it returns True
         self._is_watched = False
         _with_threads.add(self)
@@ -156,17 +154,17 @@ class GlooFabric:
 
     def cut(self) -> int:
         """Shut down this generation's connections, and return how many were open. Safe to call again."""
-        with self._cutting:
+        with self._abort_lock:
             before = len(self._held)
             for connection in self._connections():
                 inode = os.fstat(connection.fileno()).st_ino
-                if inode not in self._held and _shut(connection):
+                if inode not in self._held and _shut_down_reads(connection):
                     self._held[inode] = connection
                 else:
                     connection.close()
-            if len(self._held) > before or not self.is_cut:
-                threading.Thread(target=self._see_the_end, name="keepstep-cut", daemon=True).start()
-            self.is_cut = True
+            if len(self._held) > before or not self.is_aborted:
+                threading.Thread(target=self._await_quiescence, name="keepstep-cut", daemon=True).start()
+            self.is_aborted = True
             return len(self._held) - before
 
     def wait_aborted(self) -> None:
@@ -176,7 +174,7 @@ class GlooFabric:
         """Release the fabric's references to its groups, after they were detached."""
 
     def _hung_up(self, host: str) -> bool:
-        return self.is_cut or self.is_left or self.on_hangup(host)
+        return self.is_aborted or self.is_replaced or self.on_hangup(host)
 
     def _connections(self) -> list[socket.socket]:
         """Return duplicates of this generation's connections. The caller must close them."""
@@ -191,23 +189,23 @@ class GlooFabric:
             candidate.close()
         return found
 
-    def _see_the_end(self) -> None:
+    def _await_quiescence(self) -> None:
         """Wait until the fabric has quiesced and report it, then close the held connections."""
         release_s = time.monotonic() + HOLD_S
-        while self._is_read() and time.monotonic() < release_s:
-            time.sleep(LOOK_S)
-        while not (self.is_left or are_at_rest()) and time.monotonic() < release_s:
+        while self._gloo_has_connections() and time.monotonic() < release_s:
+            time.sleep(POLL_S)
+        while not (self.is_replaced or threads_are_idle()) and time.monotonic() < release_s:
             pass
-        if not self.is_over:
-            self.is_over = True
-            self.on_over()
-            self.on_over = lambda: None  # break the cycle, which would keep the device's thread alive
+        if not self.is_quiesced:
+            self.is_quiesced = True
+            self.on_quiesced()
+            self.on_quiesced = lambda: None  # break the cycle, which would keep the device's thread alive
         time.sleep(max(0.0, release_s - time.monotonic()))
-        with self._cutting:
+        with self._abort_lock:
             for held in self._held.values():
                 held.close()
 
-    def _is_read(self) -> bool:
+    def _gloo_has_connections(self) -> bool:
         """Return whether gloo still has its own descriptor open for any held connection."""
         counts = Counter(inode for _, inode in _descriptors())
         return any(counts[inode] > 1 for inode in list(self._held))
@@ -219,7 +217,7 @@ class GlooFabric:
         return local[1] in self._ports or peer[:2] in self._peers
 
 
-_FOLDED, _AS_IT_IS = b"\1", b"\0"
+_FOLDED, _UNFOLDED = b"\1", b"\0"
 _NUMBER_BYTES = 8
 
 
@@ -264,19 +262,19 @@ def fold(value: bytes, size: int) -> bytes:
         numbers = array("q", value[-tail_bytes:]).tolist()
         if numbers == list(range(numbers[0], numbers[0] + size)):
             return _FOLDED + value[: len(value) - tail_bytes + _NUMBER_BYTES]
-    return _AS_IT_IS + value
+    return _UNFOLDED + value
 
 
 def unfold(kept: bytes, size: int) -> bytes:
     """Invert `fold`."""
-    if kept[:1] == _AS_IT_IS:
+    if kept[:1] == _UNFOLDED:
         return kept[1:]
     (first,) = array("q", kept[-_NUMBER_BYTES:])
     return kept[1:-_NUMBER_BYTES] + array("q", range(first, first + size)).tobytes()
 
 
-RUNS = "pt_gloo_runloop"  # runs collectives
-LISTENS = "gloo_tcp_loop"  # polls the connections; wakes every 10 ms to check for shutdown
+WORKER_THREAD = "pt_gloo_runloop"  # runs collectives
+EVENT_LOOP_THREAD = "gloo_tcp_loop"  # polls the connections; wakes every 10 ms to check for shutdown
 TASKS = Path("/proc/self/task")
 # A thread waiting for the GIL wakes every 5 ms. A thread waiting for work does not.
 QUIET_S = 0.02
@@ -289,10 +287,10 @@ def keep_until_exit(group: object) -> None:
     After `destroy_process_group()`, DDP's reducer would hold the last reference. Its destructor joins gloo's threads
     while holding the GIL, which deadlocks if one of them still needs the GIL to release its last operation.
     """
-    atexit.register(lambda _group: await_rest(), group)
+    atexit.register(lambda _group: wait_until_idle(), group)
 
 
-def await_rest() -> None:
+def wait_until_idle() -> None:
     """Wait until gloo's threads are idle, for at most DEADLINE_S.
 
     This must precede interpreter teardown. A collective completes shortly before gloo's thread releases its
@@ -300,26 +298,26 @@ def await_rest() -> None:
     not help if a model still references it.
     """
     deadline_s = time.monotonic() + DEADLINE_S
-    while not are_at_rest() and time.monotonic() < deadline_s:
+    while not threads_are_idle() and time.monotonic() < deadline_s:
         pass
 
 
-def are_at_rest() -> bool:
+def threads_are_idle() -> bool:
     """Return whether all of gloo's threads sleep through the next QUIET_S, according to /proc."""
-    if not (before := _look()):
+    if not (before := _thread_states()):
         return True
     time.sleep(QUIET_S)
-    return _look() == before and all(state == "S" for state, _ in before.values())
+    return _thread_states() == before and all(state == "S" for state, _ in before.values())
 
 
-def _look() -> dict[str, tuple[str, str]]:
+def _thread_states() -> dict[str, tuple[str, str]]:
     """Return each gloo thread's state and, for those that run collectives, its voluntary context switches."""
     found = {}
     for task in TASKS.iterdir() if TASKS.exists() else ():
         try:
-            if (name := (task / "comm").read_text().strip()) in (RUNS, LISTENS):
+            if (name := (task / "comm").read_text().strip()) in (WORKER_THREAD, EVENT_LOOP_THREAD):
                 status = dict(line.split(":\t", 1) for line in (task / "status").read_text().splitlines())
-                slept = status["voluntary_ctxt_switches"] if name == RUNS else ""
+                slept = status["voluntary_ctxt_switches"] if name == WORKER_THREAD else ""
                 found[task.name] = status["State"][0], slept
         except (OSError, KeyError):
             continue  # the thread has exited
@@ -344,12 +342,12 @@ def watch(connections: list[socket.socket], on_end: Callable[[str], bool]) -> No
 
 
 def _wait(connections: list[socket.socket], on_end: Callable[[str], bool]) -> None:
-    with select.epoll() as ends:
+    with select.epoll() as poller:
         hosts = {}
         for one in connections:
-            ends.register(one, select.EPOLLRDHUP)  # errors are always reported
+            poller.register(one, select.EPOLLRDHUP)  # errors are always reported
             hosts[one.fileno()] = _peer(one)
-        [(number, _)] = ends.poll(maxevents=1)
+        [(number, _)] = poller.poll(maxevents=1)
     for one in connections:
         one.close()
     while True:

@@ -21,7 +21,7 @@ from keepstep.errors import StepInterrupted
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
-MARKS = 16  # each costs a microsecond or two a step
+MAX_BACKWARD_HOOKS = 16  # each costs a microsecond or two a step
 _CALL = nn.Module._call_impl.__code__
 
 
@@ -31,16 +31,16 @@ class StepStatus(Protocol):
     poisoned: bool
 
     @property
-    def in_lost_step(self) -> bool: ...
+    def in_aborted_step(self) -> bool: ...
 
 
-def leave_lost_step(groups: StepStatus) -> None:
+def interrupt_if_aborted(groups: StepStatus) -> None:
     """Raise StepInterrupted if called on the main thread in an aborted step."""
-    if groups.in_lost_step and threading.current_thread() is threading.main_thread():
+    if groups.in_aborted_step and threading.current_thread() is threading.main_thread():
         raise StepInterrupted("the job is recovering; this step is aborted")
 
 
-def end_forwards(interruption: StepInterrupted) -> None:
+def run_always_call_hooks(interruption: StepInterrupted) -> None:
     """Run the `always_call=True` forward hooks of every module that `interruption` unwound.
 
     PyTorch does this only for an Exception, and StepInterrupted is a BaseException. Activation checkpointing
@@ -61,7 +61,7 @@ def end_forwards(interruption: StepInterrupted) -> None:
                     hook(module, names["args"], *more, names["result"])
 
 
-def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
+def install_backward_hooks(parameters: Iterable[Tensor], groups: StepStatus) -> None:
     """Make backward check for an aborted step at up to MAX_BACKWARD_HOOKS evenly spaced parameters.
 
     DTensors are skipped, because each of their layers runs a collective anyway.
@@ -69,12 +69,12 @@ def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
 
     def arrived(_: Tensor) -> None:
         if groups.poisoned:
-            leave_lost_step(groups)
+            interrupt_if_aborted(groups)
 
     trained = [
         one for one in parameters if one.is_leaf and one.requires_grad and not isinstance(one, DTensor)
     ]
-    for parameter in trained[:: -(-len(trained) // MARKS) or 1]:
+    for parameter in trained[:: -(-len(trained) // MAX_BACKWARD_HOOKS) or 1]:
         parameter.register_post_accumulate_grad_hook(arrived)
 
 
@@ -85,7 +85,7 @@ class EarlyExit:
         self._groups = groups
         self._handle: RemovableHandle | None = None
 
-    def stand(self, lost: bool) -> None:
+    def set_aborted(self, lost: bool) -> None:
         """Install the hook if the current step is aborted, or remove it. Safe to call from any thread."""
         if lost and self._handle is None:
             self._handle = register_module_forward_pre_hook(self._before_module)
@@ -94,4 +94,4 @@ class EarlyExit:
             self._handle = None
 
     def _before_module(self, module: Any, arguments: Any) -> None:
-        leave_lost_step(self._groups)
+        interrupt_if_aborted(self._groups)

@@ -20,21 +20,21 @@ from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
 class ThreadedWork:
     """Runs `call` in a helper thread, starting at the first `wait`. Only one thread may wait for it."""
 
-    __slots__ = ("_call", "_error", "_is_begun", "_is_over", "_running")
+    __slots__ = ("_call", "_done", "_error", "_running", "_started")
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self._call: Callable[[], Any] | None = call
         self._error: Exception | None = None
-        self._is_begun = self._is_over = False
+        self._started = self._done = False
         self._running = _thread.allocate_lock()
 
     def wait(self, timeout: timedelta | None = None) -> None:
         """Wait for `call` to return. Raises its exception, or RuntimeError after `timeout`."""
-        if not self._is_begun:
-            self._is_begun = True
+        if not self._started:
+            self._started = True
             self._running.acquire()
             (_idle.pop() if _idle else _Helper()).begin(self)
-        if not self._is_over:
+        if not self._done:
             if not self._running.acquire(timeout=-1 if timeout is None else timeout.total_seconds()):
                 raise RuntimeError(f"not completed within {timeout}")
             self._running.release()
@@ -43,11 +43,11 @@ class ThreadedWork:
 
     def is_completed(self) -> bool:
         """Whether `call` has returned or raised."""
-        return self._is_over
+        return self._done
 
     def is_success(self) -> bool:
         """Whether `call` has returned."""
-        return self._is_over and self._error is None
+        return self._done and self._error is None
 
     def run(self, helper: _Helper) -> None:
         """Run `call`. Called on the helper's thread."""
@@ -58,7 +58,7 @@ class ThreadedWork:
             self._error = error
         self._call = None  # tensors must not live longer than the operation
         _idle.append(helper)  # before waking the waiter, which may need a helper at once
-        self._is_over = True
+        self._done = True
         self._running.release()
 
 
@@ -87,6 +87,6 @@ _idle: list[_Helper] = []
 os.register_at_fork(after_in_child=_idle.clear)  # a child has none of these threads
 
 
-def paired(work: Any) -> ThreadedWork:
+def wrap_p2p(work: Any) -> ThreadedWork:
     """Wrap a gloo send or receive."""
     return ThreadedWork(lambda: work.wait(OPERATION_TIMEOUT))

@@ -26,47 +26,47 @@ import torch.distributed.distributed_c10d as c10d
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.distributed import c10d_compat, fake_collectives
-from keepstep.trainer.distributed.barriers import GATE_TAG, FarGate
-from keepstep.trainer.distributed.interrupt import leave_lost_step
-from keepstep.trainer.distributed.p2p import paired
+from keepstep.trainer.distributed.barriers import BARRIER_TAG, NetworkBarrier
+from keepstep.trainer.distributed.interrupt import interrupt_if_aborted
+from keepstep.trainer.distributed.p2p import wrap_p2p
 from keepstep.trainer.distributed.registry import Groups, Place
 from keepstep.trainer.distributed.replay_log import (
-    Journal,
-    Told,
-    let_the_speaker_hear,
+    LogEntry,
+    ReplayLog,
     outputs_of,
+    patch_broadcast_object_list,
     with_aliased_outputs,
 )
 from keepstep.trainer.distributed.work import (
+    AbandonedError,
     BackgroundWork,
     BatchWork,
     DoneWork,
-    ForgottenError,
     GuardedWork,
     Operation,
     result_of,
-    wait_until_over,
+    wait_for_completion,
 )
 from keepstep.trainer.runtime import error_classifier
 from keepstep.wire.flight_recorder import CODES, FIRST_PAIRED, GroupRing, group_label
 
 BACKEND_NAME = "keepstep"
 _BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
-MAX_SWALLOWED = 100_000
+MAX_POISONED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
 
 
-IN_A_LOADER = (
+IN_LOADER_WORKER = (
     "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
     "collective in the training process, and pass the result to the dataset before creating the "
     "loader."
 )
 
 IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
-VOID = "{name}: the job is recovering from a failure; discard this thread's work."
+RECOVERING = "{name}: the job is recovering from a failure; discard this thread's work."
 
-REFUSALS = {
-    Place.AFTER_GATE: (
+MISPLACED_MESSAGES = {
+    Place.AFTER_BARRIER: (
         "{name} after optimizer.step() in the same block: a failure between the two could not be "
         "recovered exactly. Move it before optimizer.step(), or into `with step.aside():` of the next "
         "iteration. A second update with its own forward and backward needs its own block."
@@ -76,7 +76,7 @@ REFUSALS = {
         "before optimizer.step(), or into `with step.aside():` at the start of the iteration "
         "(evaluation, logging, checkpoints; every forward of an FSDP model communicates)."
     ),
-    Place.LAST_WORK: (
+    Place.FINISH: (
         "{name} inside run.finish(): only rank 0 runs that function. Move code that needs all ranks, "
         "such as gathering a sharded model's state dict, into `with step.aside():` of one extra step "
         "(docs/script.md, The end)."
@@ -97,8 +97,10 @@ class ElasticGroup(dist.ProcessGroup):
         self.ranks = list(ranks) if ranks else list(range(size))
         self.ordinal = registry.ordinal(self.ranks)
         self.inner: dist.ProcessGroup | None = None
-        self.far_gate: FarGate | None = None  # over the inner group, if ranks span several nodes
-        self.ring: GroupRing | None = None
+        self.network_barrier: NetworkBarrier | None = (
+            None  # over the inner group, if ranks span several nodes
+        )
+        self.flight_recorder: GroupRing | None = None
         self.backend_options: Any = None  # the script's `pg_options`
         self.waiting = False  # the main thread is blocked on one of its operations
         self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
@@ -119,18 +121,18 @@ class ElasticGroup(dist.ProcessGroup):
 
     def connected(self, inner: dist.ProcessGroup, generation: int) -> None:
         """Switch to the inner group `inner`, and restart collective numbering at 1."""
-        if self.ring is not None:
+        if self.flight_recorder is not None:
             label = group_label(self.ranks, self.ordinal)
-            self.ring.begin(generation, self.key, label, self.size(), self.getRank())
-        self.inner, self.far_gate = inner, None
+            self.flight_recorder.begin(generation, self.key, label, self.size(), self.getRank())
+        self.inner, self.network_barrier = inner, None
         self._batches.clear()
 
     def wait_for(self, work: Any) -> None:
         """Wait for an operation of the inner group. Raises RuntimeError if it failed or can never complete."""
         self.waiting = threading.get_ident() == _MAIN
         try:
-            wait_until_over(work, self.registry.fabric)
-        except ForgottenError:
+            wait_for_completion(work, self.registry.fabric)
+        except AbandonedError:
             # Leak the inner group: its destructor would wait for the operation forever.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))
             raise
@@ -223,17 +225,19 @@ class ElasticGroup(dist.ProcessGroup):
         ):
             return self._in_background(name, arguments, options)
         if not (registry.open or self._admit(name)) or self.inner is None:
-            return self._detour(name, arguments)
-        journal = registry.journal
+            return self._slow_path(name, arguments)
+        replay_log = registry.replay_log
         code = CODES.get(name, 0)
-        place = self.note(code, byte_count(arguments), _peer(arguments) if code >= FIRST_PAIRED else 0)
+        place = self.record_start(
+            code, byte_count(arguments), _peer(arguments) if code >= FIRST_PAIRED else 0
+        )
         try:
-            in_setup = journal is not None and not journal.setup_over
+            in_setup = replay_log is not None and not replay_log.setup_over
             work = self._begin(name, with_aliased_outputs(arguments) if in_setup else arguments, options)
         except RuntimeError as error:
-            return self.refused(name, arguments, place, error)
-        told = None if journal is None else journal.begin(self.key, name, outputs_of(name, arguments))
-        operation = Operation(work, self, name, arguments, place, told=told)
+            return self.start_failed(name, arguments, place, error)
+        entry = None if replay_log is None else replay_log.begin(self.key, name, outputs_of(name, arguments))
+        operation = Operation(work, self, name, arguments, place, entry=entry)
         registry.track(operation)
         return GuardedWork(operation, registry.waits, result_of(arguments))
 
@@ -243,11 +247,11 @@ class ElasticGroup(dist.ProcessGroup):
         if registry.forked or registry.solo:
             return False
         if registry.place is Place.AFTER_BREAK:
-            everyone = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_PAIRED
-            if everyone and threading.get_ident() == _MAIN:
+            all_ranks = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_PAIRED
+            if all_ranks and threading.get_ident() == _MAIN:
                 registry.close_loop()
-        elif registry.place in (Place.AFTER_GATE, Place.OUTSIDE) and not registry.poisoned:
-            registry.on_misplaced(name, REFUSALS[registry.place].format(name=name))
+        elif registry.place in (Place.AFTER_BARRIER, Place.OUTSIDE) and not registry.poisoned:
+            registry.on_misplaced(name, MISPLACED_MESSAGES[registry.place].format(name=name))
         else:
             return False
         return not registry.poisoned
@@ -258,52 +262,52 @@ class ElasticGroup(dist.ProcessGroup):
         No step waits for it, and the thread must handle its own failures.
         """
         if self.registry.forked:
-            raise UsageError(IN_A_LOADER.format(name=name))
+            raise UsageError(IN_LOADER_WORKER.format(name=name))
         if self.inner is None:
-            raise ConnectionError(VOID.format(name=name))
+            raise ConnectionError(RECOVERING.format(name=name))
         return BackgroundWork(self._begin(name, arguments, options), self, name, result_of(arguments))
 
     def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Start the operation on the inner group, and return a work that supports a timeout."""
         if CODES.get(name, 0) < FIRST_PAIRED:
             return getattr(self.inner, name)(*arguments, **options)
-        if arguments[-1] == GATE_TAG:
-            raise UsageError(f"{name}: tag {GATE_TAG} is reserved by Keepstep. Use a smaller one.")
+        if arguments[-1] == BARRIER_TAG:
+            raise UsageError(f"{name}: tag {BARRIER_TAG} is reserved by Keepstep. Use a smaller one.")
         work = getattr(self.inner, name)(*arguments, **options)
-        return paired(work) if isinstance(work, c10d.Work) else work  # GPU works need no wrapper
+        return wrap_p2p(work) if isinstance(work, c10d.Work) else work  # GPU works need no wrapper
 
-    def note(self, code: int, byte_count: int, peer: int = 0) -> int:
+    def record_start(self, code: int, byte_count: int, peer: int = 0) -> int:
         """Record the start of a collective for diagnostics, and return its flight recorder position."""
-        registry, ring = self.registry, self.ring
+        registry, flight_recorder = self.registry, self.flight_recorder
         registry.collectives += 1
         if registry.page is not None:
             registry.page.collectives = registry.collectives  # shows which rank is missing in a hang
-        return 0 if ring is None else ring.enter(code, byte_count, peer)
+        return 0 if flight_recorder is None else flight_recorder.enter(code, byte_count, peer)
 
-    def refused(self, name: str, arguments: tuple[Any, ...], place: int, error: Exception) -> DoneWork:
+    def start_failed(self, name: str, arguments: tuple[Any, ...], place: int, error: Exception) -> DoneWork:
         """Handle a collective that the inner group failed to start."""
-        self.noted_failure(place)
+        self.record_failure(place)
         self.collective_failed(name, arguments, error)
         return DoneWork(result_of(arguments))
 
-    def _detour(self, name: str, arguments: tuple[Any, ...]) -> Any:
+    def _slow_path(self, name: str, arguments: tuple[Any, ...]) -> Any:
         registry = self.registry
         if registry.forked:
-            raise UsageError(IN_A_LOADER.format(name=name))
+            raise UsageError(IN_LOADER_WORKER.format(name=name))
         if registry.solo:
             outputs = outputs_of(name, arguments)
-            if registry.journal is None or not registry.journal.replay(self.key, name, outputs):
-                fake_collectives.answer(name, self.size(), self.getRank(), arguments)
+            if registry.replay_log is None or not registry.replay_log.replay(self.key, name, outputs):
+                fake_collectives.fill_outputs(name, self.size(), self.getRank(), arguments)
             return DoneWork(result_of(arguments))
         if registry.poisoned:
-            leave_lost_step(registry)
-            self._answer_poisoned(name, arguments)
+            interrupt_if_aborted(registry)
+            self._fake_poisoned(name, arguments)
             return DoneWork(result_of(arguments))
-        if registry.place is Place.LAST_WORK and self.size() == 1:
-            fake_collectives.answer(name, 1, 0, arguments)  # no other rank is involved
+        if registry.place is Place.FINISH and self.size() == 1:
+            fake_collectives.fill_outputs(name, 1, 0, arguments)  # no other rank is involved
             return DoneWork(result_of(arguments))
-        if registry.place in REFUSALS:
-            raise UsageError(REFUSALS[registry.place].format(name=name))
+        if registry.place in MISPLACED_MESSAGES:
+            raise UsageError(MISPLACED_MESSAGES[registry.place].format(name=name))
         raise UsageError(
             f"{name}: the group of ranks {self.ranks} is not connected. If the script destroyed it, "
             "call dist.destroy_process_group() only after the loop."
@@ -320,34 +324,34 @@ class ElasticGroup(dist.ProcessGroup):
         self.registry.poison(f"{name} on ranks {self.ranks}: {_first_line(error)}")
         if self.registry.observing:
             raise error
-        self._answer_poisoned(name, arguments)
+        self._fake_poisoned(name, arguments)
 
-    def _answer_poisoned(self, name: str, arguments: tuple[Any, ...]) -> None:
+    def _fake_poisoned(self, name: str, arguments: tuple[Any, ...]) -> None:
         registry = self.registry
-        registry.swallowed += 1
+        registry.poisoned_collectives += 1
         if _is_background_thread():
-            raise ConnectionError(VOID.format(name=name))
+            raise ConnectionError(RECOVERING.format(name=name))
         if registry.place is Place.SETUP:
-            registry.on_stranded()  # setup is never recovered: all ranks restart
-        if registry.place is not Place.STEP and registry.place is not Place.AFTER_GATE:
-            raise StepInterrupted(f"{name} in {registry.place.value} while the job recovers")
-        if registry.swallowed > MAX_SWALLOWED:
+            registry.on_setup_failure()  # setup is never recovered: all ranks restart
+        if registry.place is not Place.STEP and registry.place is not Place.AFTER_BARRIER:
+            raise StepInterrupted(f"{name} was interrupted by a recovery ({registry.place.value})")
+        if registry.poisoned_collectives > MAX_POISONED_COLLECTIVES:
             raise StepInterrupted(
-                f"{MAX_SWALLOWED} collectives in one poisoned step: the script is probably looping on "
+                f"{MAX_POISONED_COLLECTIVES} collectives in one poisoned step: the script is probably looping on "
                 "a reduced flag"
             )
         if arguments:  # released once a stream has waited for the result
-            fake_collectives.answer(name, self.size(), self.getRank(), arguments)
+            fake_collectives.fill_outputs(name, self.size(), self.getRank(), arguments)
 
-    def noted_failure(self, place: int) -> None:
+    def record_failure(self, place: int) -> None:
         """Mark the collective at this flight recorder position as failed."""
-        if self.ring is not None:
-            self.ring.failed(place)
+        if self.flight_recorder is not None:
+            self.flight_recorder.failed(place)
 
-    def keep_in_journal(self, told: Told, name: str, arguments: tuple[Any, ...]) -> None:
+    def save_in_replay_log(self, entry: LogEntry, name: str, arguments: tuple[Any, ...]) -> None:
         """Save a completed collective's outputs in the replay log, for a later replacement of this rank."""
-        if self.registry.journal is not None:
-            self.registry.journal.keep(told, name, outputs_of(name, arguments))
+        if self.registry.replay_log is not None:
+            self.registry.replay_log.keep(entry, name, outputs_of(name, arguments))
 
 
 def _first_line(error: Exception) -> str:
@@ -410,10 +414,10 @@ def register(registry: Groups[ElasticGroup], *, devices: list[str]) -> None:
     _make_every_group_elastic()
     c10d_compat.install(ElasticGroup)
 
-    def replayed() -> Journal | None:
-        return registry.journal if registry.solo and registry.place is Place.SETUP else None
+    def setup_log() -> ReplayLog | None:
+        return registry.replay_log if registry.solo and registry.place is Place.SETUP else None
 
-    let_the_speaker_hear(replayed)
+    patch_broadcast_object_list(setup_log)
 
 
 def _make_every_group_elastic() -> None:
@@ -431,9 +435,9 @@ def _make_every_group_elastic() -> None:
     ) -> Any:
         named = {part.rpartition(":")[2] for part in str(backend or BACKEND_NAME).lower().split(",")}
         if dist.get_backend() == BACKEND_NAME:
-            if strange := named - _BACKENDS:
+            if unsupported := named - _BACKENDS:
                 raise UsageError(
-                    f"dist.new_group(backend={backend!r}): Keepstep cannot reconnect {strange.pop()} "
+                    f"dist.new_group(backend={backend!r}): Keepstep cannot reconnect {unsupported.pop()} "
                     "after a failure. Omit the backend argument."
                 )
             backend = None

@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from keepstep.errors import UsageError
-from keepstep.trainer.distributed.replay_log import Journal
-from keepstep.trainer.distributed.work import Operation, Waits
+from keepstep.trainer.distributed.replay_log import ReplayLog
+from keepstep.trainer.distributed.work import Operation, WaitTimer
 from keepstep.wire.flight_recorder import GroupRing, Ring
 from keepstep.wire.shared_memory import Page
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
-    from keepstep.trainer.distributed.barriers import FarGate
+    from keepstep.trainer.distributed.barriers import NetworkBarrier
     from keepstep.trainer.distributed.gloo import GlooFabric
 
 
@@ -32,10 +32,10 @@ class Place(enum.StrEnum):
 
     SETUP = "setup"
     STEP = "step"
-    AFTER_GATE = "after the gate"
+    AFTER_BARRIER = "after the commit barrier"
     ASIDE = "aside"
     OUTSIDE = "outside a step"
-    LAST_WORK = "the work of run.finish()"
+    FINISH = "run.finish()"
     AFTER_BREAK = "after the loop"  # the script left it early, and has not passed the final barrier
     CLOSING = "closing"
 
@@ -50,7 +50,7 @@ def reject(reason: str) -> None:
     raise UsageError(reason)
 
 
-def _leave_to_the_parent() -> None:
+def _disable_in_child() -> None:
     """Disable the groups in a forked child (a DataLoader worker), which has neither their threads nor the
     rank.
     """
@@ -58,16 +58,16 @@ def _leave_to_the_parent() -> None:
         registry.forked, registry.open = True, False
 
 
-os.register_at_fork(after_in_child=_leave_to_the_parent)
+os.register_at_fork(after_in_child=_disable_in_child)
 
 
 class Member(Protocol):
     """A process group, as the registry uses it."""
 
     ranks: list[int]
-    ring: GroupRing | None
+    flight_recorder: GroupRing | None
     inner: ProcessGroup | None
-    far_gate: FarGate | None
+    network_barrier: NetworkBarrier | None
 
 
 Group = TypeVar("Group", bound=Member)
@@ -88,12 +88,12 @@ class Groups(Generic[Group]):
         self.failed = ""  # what failed since the last commit, when observing
         self.forked = False  # this is a child of the training process
         self.open = False  # the fast path: live, healthy, and collectives are allowed here
-        self.collectives = self.swallowed = 0
-        self.waits = Waits()
+        self.collectives = self.poisoned_collectives = 0
+        self.waits = WaitTimer()
         self.outstanding: deque[Operation] = deque()
-        self.journal: Journal | None = None
+        self.replay_log: ReplayLog | None = None
         self.page: Page | None = None
-        self.ring: Ring | None = None
+        self.flight_recorder: Ring | None = None
         self.fabric: GlooFabric | None = None
         self.connect_new: Callable[[Group], None] | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
@@ -101,12 +101,12 @@ class Groups(Generic[Group]):
         self.on_unsupported: Callable[[str], None] = reject
         self.on_misplaced: Callable[[str, str], None] = lambda collective, reason: reject(reason)
         self.close_loop: Callable[[], None] = lambda: None
-        self.on_stranded: Callable[[], None] = lambda: None
-        self.on_lost: Callable[[bool], None] = lambda lost: None
+        self.on_setup_failure: Callable[[], None] = lambda: None
+        self.on_poisoned: Callable[[bool], None] = lambda lost: None
         _registries.add(self)
 
     @property
-    def in_lost_step(self) -> bool:
+    def in_aborted_step(self) -> bool:
         """Whether the training thread is in an aborted block, before its commit barrier."""
         return self.poisoned and not self.solo and self.place is Place.STEP
 
@@ -129,32 +129,32 @@ class Groups(Generic[Group]):
             self.solo = solo
         if poisoned is not None:
             self.poisoned = poisoned
-            self.on_lost(poisoned)
+            self.on_poisoned(poisoned)
             if not poisoned:
-                self.swallowed = 0
+                self.poisoned_collectives = 0
         self.open = not self.solo and not self.poisoned and self.place in ALLOWED
 
-    def poison(self, reason: str, *, complain: bool = True) -> None:
+    def poison(self, reason: str, *, report: bool = True) -> None:
         """Make collectives return without communicating. Notifies the session the first time."""
-        if self.observing and complain:
+        if self.observing and report:
             if not self.failed:
                 self.failed = reason
                 self.on_failure(reason)
             return
         first = not self.poisoned
         self.settle(poisoned=True)
-        if first and complain:
+        if first and report:
             self.on_failure(reason)
 
     def add(self, group: Group) -> None:
         """Register a new group and connect it at once, because building a model runs collectives."""
         if self.place not in (Place.SETUP, Place.AFTER_BREAK, Place.CLOSING):
             # Only rank 0 runs the work of run.finish(), so a group made there could never connect.
-            unsupported = reject if self.place is Place.LAST_WORK else self.on_unsupported
+            unsupported = reject if self.place is Place.FINISH else self.on_unsupported
             unsupported("dist.new_group() after the first step: create all groups before run.steps().")
         self.members.append(group)
-        if self.ring is not None:
-            group.ring = self.ring.add_group()
+        if self.flight_recorder is not None:
+            group.flight_recorder = self.flight_recorder.add_group()
         if self.connect_new is not None and not self.solo:
             self.connect_new(group)
 
@@ -198,12 +198,12 @@ class Groups(Generic[Group]):
     def follow(self, fabric: GlooFabric) -> None:
         """Switch to `fabric` for inner groups, and release their waiters once it has quiesced."""
         if self.fabric is not None:
-            self.fabric.is_left = True
+            self.fabric.is_replaced = True
         self.fabric = fabric
-        fabric.on_over = lambda: self._free(fabric)
-        fabric.on_hangup = self._miss
+        fabric.on_quiesced = lambda: self._free(fabric)
+        fabric.on_hangup = self._on_hangup
 
-    def _miss(self, host: str) -> bool:
+    def _on_hangup(self, host: str) -> bool:
         """Handle a peer's hangup, and return False to be called again later.
 
         A collective could block forever, so the groups are poisoned where one may run. Elsewhere a peer's
@@ -225,7 +225,7 @@ class Groups(Generic[Group]):
     def detach(self) -> None:
         """Drop all inner groups. Abort and drain them first, so that their destructors do not block."""
         for group in self.members:
-            group.inner = group.far_gate = None
+            group.inner = group.network_barrier = None
 
     def __iter__(self) -> Iterator[Group]:
         return iter(self.members)

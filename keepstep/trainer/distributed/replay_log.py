@@ -29,11 +29,11 @@ from keepstep.trainer.state.tensors import storage_key
 MAX_FLOATS_BYTES = 64 << 10  # of one tensor; a larger one is state
 MAX_ALL_FLOATS_BYTES = 4 << 20  # in total, smallest first: biases that the script broadcasts are state too
 MAX_PLAIN_BYTES = 128 << 20
-MAX_JOURNAL_BYTES = 8 << 20  # compressed: it must fit, as base64, into one message
+MAX_LOG_BYTES = 8 << 20  # compressed: it must fit, as base64, into one message
 _RECEIVES = frozenset({"recv", "recv_anysource"})
-_TOLD_TO_ALL = frozenset({"broadcast", "scatter"})
-_TELL_OBJECTS, MOST_FRAMES = frozenset({"broadcast_object_list", "scatter_object_list"}), 20
-_OF_OBJECTS = frozenset({torch.uint8, torch.int64})  # DDP broadcasts its bucket order as int32
+_FROM_ONE_RANK = frozenset({"broadcast", "scatter"})
+_OBJECT_COLLECTIVES, MAX_FRAMES = frozenset({"broadcast_object_list", "scatter_object_list"}), 20
+_OBJECT_DTYPES = frozenset({torch.uint8, torch.int64})  # DDP broadcasts its bucket order as int32
 _IN_STEPS = "in steps: "
 
 TOO_LARGE = (
@@ -47,22 +47,22 @@ NOT_KEPT = (
     "compute it itself."
 )
 
-Told = list[torch.Tensor]  # the outputs of one collective; an omitted output is an empty tensor
+LogEntry = list[torch.Tensor]  # the outputs of one collective; an omitted output is an empty tensor
 
 
 def _is_float(tensor: torch.Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def _tells_objects() -> bool:
+def _in_object_collective() -> bool:
     """Return whether the caller is an object collective. Dtypes cannot tell: BatchNorm's counters are
     integers too.
     """
     frame = inspect.currentframe()
-    for _ in range(MOST_FRAMES):
+    for _ in range(MAX_FRAMES):
         if frame is None:
             return False
-        if frame.f_code.co_name in _TELL_OBJECTS:
+        if frame.f_code.co_name in _OBJECT_COLLECTIVES:
             return True
         frame = frame.f_back
     return False
@@ -98,28 +98,28 @@ def _aliased(value: Any) -> Any:
     return value
 
 
-class Journal:
+class ReplayLog:
     """Collective outputs by group and operation: recorded on a live rank, and replayed in a warm-up."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, deque[Told]] = {}
+        self._entries: dict[str, deque[LogEntry]] = {}
         self._bytes = 0  # excluding floats
         self._large: list[tuple[weakref.ref[torch.Tensor], str]] = []
-        self.replayed: deque[Told] = deque(maxlen=2)
+        self.replayed: deque[LogEntry] = deque(maxlen=2)
         self.groups: list[str] = []  # keys of the rank's groups, in creation order
         self.parameters = ""  # digest of the parameter names
         self.setup_over = False
         self.whole = False  # whether the log includes the first steps
-        self.fetch_whole: Callable[[], Journal] | None = None  # blocks until the rank has run those steps
+        self.fetch_whole: Callable[[], ReplayLog] | None = None  # blocks until the rank has run those steps
 
-    def _is_told_again(self, name: str, outputs: Sequence[torch.Tensor]) -> bool:
+    def _is_logged(self, name: str, outputs: Sequence[torch.Tensor]) -> bool:
         """Return whether the collective is logged. Recording and replay must agree, or entries would be
         misaligned.
         """
         if not self.setup_over:
             return bool(outputs)
-        if name in _TOLD_TO_ALL:
-            return _OF_OBJECTS.issuperset(tensor.dtype for tensor in outputs) and _tells_objects()
+        if name in _FROM_ONE_RANK:
+            return _OBJECT_DTYPES.issuperset(tensor.dtype for tensor in outputs) and _in_object_collective()
         return name in _RECEIVES and not all(map(_is_float, outputs))
 
     def _key(self, group_key: str, name: str) -> str:
@@ -127,17 +127,17 @@ class Journal:
 
     # ---- a live rank ----------------------------------------------------------------------------
 
-    def begin(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> Told | None:
+    def begin(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> LogEntry | None:
         """Reserve an entry for `keep` when a collective starts, since asynchronous ones may complete out of
         order.
         """
-        if not self._is_told_again(name, outputs):
+        if not self._is_logged(name, outputs):
             return None
-        told: Told = []
-        self._entries.setdefault(self._key(group_key, name), deque()).append(told)
-        return told
+        entry: LogEntry = []
+        self._entries.setdefault(self._key(group_key, name), deque()).append(entry)
+        return entry
 
-    def keep(self, told: Told, name: str, outputs: Sequence[torch.Tensor]) -> None:
+    def keep(self, entry: LogEntry, name: str, outputs: Sequence[torch.Tensor]) -> None:
         """Store the outputs of a completed collective in its entry."""
         for tensor in outputs:
             size = tensor.numel() * tensor.element_size()
@@ -148,7 +148,7 @@ class Journal:
             else:
                 self._bytes += size
                 left_out = self._bytes > MAX_PLAIN_BYTES
-            told.append(torch.empty(0) if left_out else tensor.detach().cpu().clone())
+            entry.append(torch.empty(0) if left_out else tensor.detach().cpu().clone())
 
     def end_setup(self, state: Container[Any]) -> list[str]:
         """End the setup phase, and return a warning for each tensor that a replacement will lack.
@@ -156,13 +156,15 @@ class Journal:
         `state` holds the storage keys of all protected tensors.
         """
         self.setup_over = True
-        every = (told for kept in self._entries.values() for told in kept)
-        floats = [(one.nbytes, told, at) for told in every for at, one in enumerate(told) if _is_float(one)]
-        together = 0
-        for size, told, at in sorted(floats, key=lambda item: item[0]):
-            together += size
-            if together > MAX_ALL_FLOATS_BYTES:
-                told[at] = torch.empty(0)
+        every = (entry for kept in self._entries.values() for entry in kept)
+        floats = [
+            (one.nbytes, entry, at) for entry in every for at, one in enumerate(entry) if _is_float(one)
+        ]
+        total_bytes = 0
+        for size, entry, at in sorted(floats, key=lambda item: item[0]):
+            total_bytes += size
+            if total_bytes > MAX_ALL_FLOATS_BYTES:
+                entry[at] = torch.empty(0)
         alive = [(tensor, name) for ref, name in self._large if (tensor := ref()) is not None]
         self._large.clear()
         return [
@@ -173,13 +175,13 @@ class Journal:
 
     def to_bytes(self) -> bytes:
         """Serialize the log for the agent. Raises UsageError if it is too large."""
-        limit = MAX_JOURNAL_BYTES >> 20
+        limit = MAX_LOG_BYTES >> 20
         if self._bytes > MAX_PLAIN_BYTES:
             raise UsageError(TOO_LARGE.format(found=self._bytes / (1 << 20), packed="", limit=limit))
         entries = {key: list(kept) for key, kept in self._entries.items()}
         own = {"groups": self.groups, "parameters": self.parameters, "whole": self.whole}
         data = zlib.compress(serialization.to_bytes({**own, "entries": entries}), 1)
-        if len(data) > MAX_JOURNAL_BYTES:
+        if len(data) > MAX_LOG_BYTES:
             raise UsageError(
                 TOO_LARGE.format(found=len(data) / (1 << 20), packed=" when compressed", limit=limit)
             )
@@ -188,19 +190,19 @@ class Journal:
     # ---- a replacement --------------------------------------------------------------------------
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Journal:
+    def from_bytes(cls, data: bytes) -> ReplayLog:
         """Deserialize the result of `to_bytes`. Raises WireError."""
-        journal = cls()
+        replay_log = cls()
         reader = zlib.decompressobj()
         try:
             plain = reader.decompress(data, 2 * MAX_PLAIN_BYTES)
         except zlib.error as error:
             raise WireError(f"cannot decompress the replay log: {error}") from None
         content = serialization.from_bytes(plain)
-        journal.groups, journal.parameters = content["groups"], content["parameters"]
-        journal.whole = content["whole"]
-        journal._entries = {key: deque(kept) for key, kept in content["entries"].items()}
-        return journal
+        replay_log.groups, replay_log.parameters = content["groups"], content["parameters"]
+        replay_log.whole = content["whole"]
+        replay_log._entries = {key: deque(kept) for key, kept in content["entries"].items()}
+        return replay_log
 
     def replay(self, group_key: str, name: str, outputs: Sequence[torch.Tensor]) -> bool:
         """Fill `outputs` from the log. Return False if the caller must fake them instead.
@@ -208,7 +210,7 @@ class Journal:
         Entries from the first steps are replayed cyclically, because a migration target warms up for more
         steps.
         """
-        if not self._is_told_again(name, outputs):
+        if not self._is_logged(name, outputs):
             return False
         if self.setup_over and not self.whole and self.fetch_whole is not None:
             newer, self.whole = self.fetch_whole()._entries, True
@@ -216,19 +218,19 @@ class Journal:
         waiting = self._entries.get(self._key(group_key, name))
         if not waiting:
             return False
-        told = waiting.popleft()
-        self.replayed.append(told)
+        entry = waiting.popleft()
+        self.replayed.append(entry)
         if self.setup_over:
-            waiting.append(told)
-        if [(kept.numel(), kept.dtype) for kept in told] != [(one.numel(), one.dtype) for one in outputs]:
+            waiting.append(entry)
+        if [(kept.numel(), kept.dtype) for kept in entry] != [(one.numel(), one.dtype) for one in outputs]:
             return False
         with torch.no_grad():
-            for output, kept in zip(outputs, told, strict=True):
+            for output, kept in zip(outputs, entry, strict=True):
                 output.copy_(kept.view(output.shape))
         return True
 
 
-def let_the_speaker_hear(journal_of_setup: Callable[[], Journal | None]) -> None:
+def patch_broadcast_object_list(setup_log: Callable[[], ReplayLog | None]) -> None:
     """Patch `dist.broadcast_object_list` to replay the logged objects on the source rank too.
 
     Its replacement may have drawn a different seed, while the other ranks still use the original. `setup_log`
@@ -241,10 +243,10 @@ def let_the_speaker_hear(journal_of_setup: Callable[[], Journal | None]) -> None
     @functools.wraps(original)
     def broadcast_object_list(object_list: list[Any], *arguments: Any, **options: Any) -> None:
         original(object_list, *arguments, **options)
-        journal = journal_of_setup()
-        if journal is None or [len(told) for told in journal.replayed] != [1, 1]:
+        replay_log = setup_log()
+        if replay_log is None or [len(entry) for entry in replay_log.replayed] != [1, 1]:
             return
-        (sizes,), (whole,) = journal.replayed
+        (sizes,), (whole,) = replay_log.replayed
         if sizes.numel() == len(object_list) and int(sizes.sum()) == whole.numel():
             parts = whole.split(sizes.tolist())
             object_list[:] = [c10d._tensor_to_object(part, part.numel(), None) for part in parts]

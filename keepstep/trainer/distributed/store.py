@@ -40,8 +40,8 @@ class AgentStore(dist.Store):
         self._timeout_s = DEFAULT_TIMEOUT_S
         self._requests = itertools.count(1)
         self._lock = threading.Lock()
-        self._cut = False
-        self._shown = threading.Lock()  # guards which socket a cut shuts down
+        self._aborted = False
+        self._socket_lock = threading.Lock()  # guards which socket an abort shuts down
         self._socket: socket.socket | None = None
         self._addresses: GlooAddresses | None = None  # of the gloo group that is connecting
 
@@ -49,21 +49,21 @@ class AgentStore(dist.Store):
         """Connect using `dial`, which registers its socket before blocking. Raises `StoreAborted`."""
         with self._lock:
             try:
-                dial(self._own)
+                dial(self._set_socket)
             except (OSError, KeepstepError) as error:
-                self._cut = True
+                self._aborted = True
                 raise StoreCut(f"the generation's store cannot be reached: {error}") from error
 
-    def _own(self, sock: socket.socket) -> None:
-        with self._shown:
-            if self._cut:
+    def _set_socket(self, sock: socket.socket) -> None:
+        with self._socket_lock:
+            if self._aborted:
                 raise StoreCut("the store of this generation was aborted")
             self._socket = sock
 
     def cut(self) -> None:
         """Abort the store permanently, and unblock all threads that wait for a request or the connection."""
-        with self._shown:
-            self._cut = True
+        with self._socket_lock:
+            self._aborted = True
             if self._socket is not None:
                 try:
                     socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # below TLS, from any thread
@@ -77,7 +77,7 @@ class AgentStore(dist.Store):
             if self._socket is not None:
                 self._socket.close()
 
-    def _ask(
+    def _request(
         self,
         op: str,
         keys: Sequence[str],
@@ -98,17 +98,17 @@ class AgentStore(dist.Store):
             timeout_s=limit_s,
         )
         with self._lock:
-            if self._cut or self._socket is None:
+            if self._aborted or self._socket is None:
                 raise StoreCut("the store of this generation was aborted")
             try:
                 self._socket.settimeout(limit_s + 10.0)
                 framing.send_frame(self._socket, codec.encode(request))
                 frame = framing.recv_frame(self._socket)
             except OSError as error:
-                self._cut = True
+                self._aborted = True
                 raise StoreCut(f"the store's connection broke: {error}") from error
             if frame is None:
-                self._cut = True
+                self._aborted = True
                 raise StoreCut("the store's connection was closed")
             reply = codec.decode(frame)
         if not isinstance(reply, StoreReply) or reply.request != request.request:
@@ -126,36 +126,36 @@ class AgentStore(dist.Store):
         plain = value.encode() if isinstance(value, str) else bytes(value)
         if self._addresses is not None and self._addresses.covers([key]):
             plain = self._addresses.folded(plain)
-        self._ask("set", [key], value=plain)
+        self._request("set", [key], value=plain)
 
     def get(self, key: str) -> bytes:
         if self._addresses is not None and self._addresses.covers([key]):
             return self._addresses.get(key)
-        return self._ask("get", [key]).values[0]
+        return self._request("get", [key]).values[0]
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         timeout_s = None if timeout is None else timeout.total_seconds()
         if self._addresses is not None and self._addresses.covers(keys):
             self._addresses.load(timeout_s)
         else:
-            self._ask("wait", keys, timeout_s=timeout_s)
+            self._request("wait", keys, timeout_s=timeout_s)
 
     def check(self, keys: list[str]) -> bool:
-        return bool(self._ask("check", keys).number)
+        return bool(self._request("check", keys).number)
 
     def add(self, key: str, amount: int) -> int:
-        return self._ask("add", [key], amount=amount).number
+        return self._request("add", [key], amount=amount).number
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
         old = expected.encode() if isinstance(expected, str) else bytes(expected)
         new = desired.encode() if isinstance(desired, str) else bytes(desired)
-        return self._ask("compare_set", [key], value=new, expected=old).values[0]
+        return self._request("compare_set", [key], value=new, expected=old).values[0]
 
     def delete_key(self, key: str) -> bool:
-        return bool(self._ask("delete", [key]).number)
+        return bool(self._request("delete", [key]).number)
 
     def num_keys(self) -> int:
-        return self._ask("num_keys", []).number
+        return self._request("num_keys", []).number
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout_s = timeout.total_seconds()
@@ -164,7 +164,7 @@ class AgentStore(dist.Store):
 
     def gather(self, prefix: str, count: int, timeout_s: float | None = None) -> tuple[bytes, ...]:
         """Wait for the write-once keys `prefix` + 0 to `count` - 1, and return their values in one request."""
-        reply = self._ask("gather", [prefix], amount=count, timeout_s=timeout_s)
+        reply = self._request("gather", [prefix], amount=count, timeout_s=timeout_s)
         return unpack_parts(reply.values[0])
 
     @contextlib.contextmanager
@@ -179,4 +179,4 @@ class AgentStore(dist.Store):
 
     def get_within(self, key: str, timeout_s: float) -> bytes:
         """Return the value of `key`. Raises TimeoutError if it is not set within `timeout_s` seconds."""
-        return self._ask("get", [key], timeout_s=timeout_s).values[0]
+        return self._request("get", [key], timeout_s=timeout_s).values[0]

@@ -1,7 +1,7 @@
 """Work handles for collectives. In a step, a failure poisons the groups instead of raising.
 
 gloo never completes an operation whose connection ended in the middle of a message (see
-`keepstep.trainer.distributed.gloo`). So `wait_until_over` polls, and `Operation.free` releases waiters in
+`keepstep.trainer.distributed.gloo`). So `wait_for_completion` polls, and `Operation.free` releases waiters in
 C++.
 """
 
@@ -16,33 +16,36 @@ import torch
 import torch.distributed as dist
 
 from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.distributed.interrupt import StepStatus, leave_lost_step
+from keepstep.trainer.distributed.interrupt import StepStatus, interrupt_if_aborted
 
 if TYPE_CHECKING:
     from keepstep.trainer.distributed.gloo import GlooFabric
-    from keepstep.trainer.distributed.replay_log import Told
+    from keepstep.trainer.distributed.replay_log import LogEntry
     from keepstep.wire.flight_recorder import GroupRing
 
 _Work = dist.distributed_c10d.Work
-LOOK_UP, LOOK_UP_OFTEN = timedelta(seconds=0.05), timedelta(seconds=0.005)  # the faster one after an abort
+POLL_INTERVAL, ABORTED_POLL_INTERVAL = (
+    timedelta(seconds=0.05),
+    timedelta(seconds=0.005),
+)  # the faster one after an abort
 
 
-class ForgottenError(RuntimeError):
+class AbandonedError(RuntimeError):
     """An operation that gloo will never complete, because its connection ended in the middle of a message."""
 
 
-def wait_until_over(work: Any, fabric: GlooFabric | None) -> None:
+def wait_for_completion(work: Any, fabric: GlooFabric | None) -> None:
     """Wait for an operation on `fabric`. Raises its error, or `AbandonedError` if it can never complete."""
     while True:
         try:
-            work.wait(LOOK_UP if fabric is None or not fabric.is_cut else LOOK_UP_OFTEN)
+            work.wait(POLL_INTERVAL if fabric is None or not fabric.is_aborted else ABORTED_POLL_INTERVAL)
             return
         except RuntimeError:
             if work.is_completed():
                 work.wait()  # raises the real error, unless it has just succeeded
                 return
-            if fabric is not None and fabric.is_over:
-                raise ForgottenError("its connection ended in the middle of a message") from None
+            if fabric is not None and fabric.is_quiesced:
+                raise AbandonedError("its connection ended in the middle of a message") from None
 
 
 def result_of(arguments: tuple[Any, ...]) -> Any:
@@ -67,7 +70,7 @@ def _completed_future(result: Any) -> torch.futures.Future[Any]:
     return future
 
 
-class Waits:
+class WaitTimer:
     """Measures how long the training thread waits for other ranks.
 
     DDP waits in C++ after its last bucket, where no Python runs. So all time from the latest bucket to the
@@ -98,7 +101,7 @@ class Waits:
 class OperationContext(StepStatus, Protocol):
     """The registry of process groups, as a running collective uses it."""
 
-    waits: Waits
+    waits: WaitTimer
 
     @property
     def in_step(self) -> bool: ...
@@ -110,18 +113,18 @@ class OperationContext(StepStatus, Protocol):
 class OperationOwner(Protocol):
     """The process group that started a collective."""
 
-    ring: GroupRing | None
+    flight_recorder: GroupRing | None
 
     @property
     def registry(self) -> OperationContext: ...
 
     def wait_for(self, work: Any) -> None: ...
 
-    def noted_failure(self, place: int) -> None: ...
+    def record_failure(self, position: int) -> None: ...
 
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None: ...
 
-    def keep_in_journal(self, told: Told, name: str, arguments: tuple[Any, ...]) -> None: ...
+    def save_in_replay_log(self, entry: LogEntry, name: str, arguments: tuple[Any, ...]) -> None: ...
 
 
 class DoneWork(_Work):
@@ -154,7 +157,7 @@ class Operation:
     `awaited_in_cpp` means that C++ code holds its future, and only completing that future can unblock it.
     """
 
-    __slots__ = ("_arguments", "_group", "_name", "_place", "_told", "lent", "work")
+    __slots__ = ("_arguments", "_entry", "_group", "_name", "_position", "awaited_in_cpp", "work")
 
     def __init__(
         self,
@@ -162,18 +165,18 @@ class Operation:
         group: OperationOwner,
         name: str,
         arguments: tuple[Any, ...],
-        place: int,
+        position: int,
         *,
-        told: Told | None = None,
-        lent: bool = False,
+        entry: LogEntry | None = None,
+        awaited_in_cpp: bool = False,
     ) -> None:
         self.work = work  # None once it has completed
         self._group = group
         self._name = name
         self._arguments = arguments
-        self._place = place  # in the group's flight recorder
-        self._told = told  # its entry in the replay log
-        self.lent = lent
+        self._position = position  # in the group's flight recorder
+        self._entry = entry  # its entry in the replay log
+        self.awaited_in_cpp = awaited_in_cpp
 
     def wait(self) -> None:
         """Wait for completion. In a step, a failure poisons the groups instead of raising."""
@@ -188,13 +191,13 @@ class Operation:
         except Exception as error:
             arguments = self._arguments
             self._forget()
-            group.noted_failure(self._place)
+            group.record_failure(self._position)
             group.collective_failed(self._name, arguments, error)
             return
-        if (ring := group.ring) is not None:
-            ring.ended(self._place)
-        if self._told is not None:
-            group.keep_in_journal(self._told, self._name, self._arguments)
+        if (flight_recorder := group.flight_recorder) is not None:
+            flight_recorder.ended(self._position)
+        if self._entry is not None:
+            group.save_in_replay_log(self._entry, self._name, self._arguments)
         self._forget()
 
     def wait_for_result(self) -> None:
@@ -204,7 +207,7 @@ class Operation:
         work, registry = self.work, self._group.registry
         if not isinstance(work, DeviceWork):
             self.wait()
-        elif registry.in_step and self._told is None and not work.needs_host_wait:
+        elif registry.in_step and self._entry is None and not work.needs_host_wait:
             try:
                 registry.waits.on_stream(work.block_stream)
             except RuntimeError:
@@ -212,7 +215,7 @@ class Operation:
             self._arguments = ()
         else:
             self.wait()
-            leave_lost_step(registry)
+            interrupt_if_aborted(registry)
 
     def future(self) -> Any:
         """Return the inner group's future, or None if the caller must wait instead."""
@@ -222,13 +225,13 @@ class Operation:
             unchecked = self._group.registry.in_aside and self._name not in ("send", "recv")
             work = None if unchecked else work.native
         elif work is not None:
-            self.lent = True
+            self.awaited_in_cpp = True
         return None if work is None else work.get_future()
 
     def note_end(self) -> None:
         """Mark it as complete in the flight recorder."""
-        if (ring := self._group.ring) is not None:
-            ring.ended(self._place)
+        if (flight_recorder := self._group.flight_recorder) is not None:
+            flight_recorder.ended(self._position)
 
     def _forget(self) -> None:
         # Tensors must not outlive the collective: FSDP relies on their memory being freed.
@@ -247,7 +250,7 @@ class Operation:
         try:
             work.wait()
         except Exception as error:
-            self._group.noted_failure(self._place)
+            self._group.record_failure(self._position)
             return f"{self._name}: {error}"
         self.note_end()
         return None
@@ -265,7 +268,7 @@ class Operation:
     def free(self) -> None:
         """Unblock a waiter in C++ after the fabric has quiesced. The step is already poisoned."""
         work = self.work
-        if work is not None and self.lent and not work.is_completed():
+        if work is not None and self.awaited_in_cpp and not work.is_completed():
             work.get_future().set_result(result_of(self._arguments))
 
 
@@ -302,7 +305,7 @@ class BackgroundWork(_Work):
 class GuardedWork(_Work):
     """The script's handle of a running collective. In a step, `wait()` poisons the groups instead of raising."""
 
-    def __init__(self, operation: Operation, waits: Waits, result: Any = None) -> None:
+    def __init__(self, operation: Operation, waits: WaitTimer, result: Any = None) -> None:
         super().__init__()
         self._operation = operation
         self._waits = waits

@@ -16,12 +16,12 @@ import torch
 from keepstep.core.worker.events import ApplyUpdate, EnterGate, GatePassed, GradientsCompleted
 from keepstep.errors import UsageError
 from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.distributed.barriers import FarGate
-from keepstep.trainer.distributed.interrupt import mark_backward
+from keepstep.trainer.distributed.barriers import NetworkBarrier
+from keepstep.trainer.distributed.interrupt import install_backward_hooks
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.scalers import Scalers
 from keepstep.trainer.loop.step_hooks import BarrierHook
-from keepstep.trainer.loop.warmup import Rehearsal
+from keepstep.trainer.loop.warmup import Warmup
 from keepstep.trainer.migration.source import Lender
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome
@@ -33,7 +33,7 @@ from keepstep.trainer.validation.late_backward import refuse_later_backward
 from keepstep.trainer.validation.update_inputs import Unnamed
 from keepstep.wire.shared_memory import Phase
 
-_GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # reused in every step
+_GRADIENTS_COMPLETED, _BARRIER_PASSED = GradientsCompleted(), GatePassed()  # reused in every step
 
 
 class BarrierLoop(Protocol):
@@ -48,7 +48,7 @@ class BarrierLoop(Protocol):
     def interrupt(self, outcome: Outcome) -> None: ...
 
 
-class Gate:
+class CommitBarrier:
     """This rank's commit barrier, and the hook that makes every optimizer enter it."""
 
     def __init__(
@@ -58,26 +58,26 @@ class Gate:
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: Lender,
         recorder: Recorder,
         exchange: StateExchange,
-        rehearsal: Rehearsal,
+        warmup: Warmup,
     ) -> None:
         self._session = session
         self._loop = loop
         self._progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         self._recorder = recorder
         self._exchange = exchange
-        self._rehearsal = rehearsal
+        self._warmup = warmup
         self.passed = False  # in the current block
         self._known: set[int] = set()
-        self._unnamed = Unnamed(session.protected)
+        self._registration = Unnamed(session.protected)
         self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
         self.scalers = Scalers(session.protected)
-        self.scalers.lead(lambda: loop.in_block, self.reach, session.unsupported)
-        mark_backward(session.protected.parameters().values(), session.groups)
+        self.scalers.install(lambda: loop.in_block, self.reach, session.unsupported)
+        install_backward_hooks(session.protected.parameters().values(), session.groups)
         refuse_later_backward(
             session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
         )
@@ -112,21 +112,21 @@ class Gate:
         if closure is None:
             self.reach()
             return None
-        wrapped = self._gated(closure)
+        wrapped = self._with_barrier(closure)
         if len(args) > 1:
             return (args[0], wrapped, *args[2:]), kwargs
         return args, {**kwargs, "closure": wrapped}
 
     def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
         try:
-            self._unnamed.refuse_states()
+            self._registration.refuse_states()
             if id(optimizer) not in self._known:
-                self._unnamed.meet(optimizer)
+                self._registration.meet(optimizer)
                 self._known.add(id(optimizer))
         except UsageError as error:
             self._session.unsupported(str(error))
 
-    def _gated(self, closure: Any) -> Any:
+    def _with_barrier(self, closure: Any) -> Any:
         calls = 0
 
         def run() -> Any:
@@ -160,7 +160,7 @@ class Gate:
             if session.machine.generation is generation:  # do not count time spent in a recovery
                 session.page.count_gate(time.monotonic_ns() - began_ns)
         else:
-            self._rehearsal.at_gate()
+            self._warmup.at_barrier()
         self.passed = True
         self.hook.barrier_passed()
 
@@ -170,18 +170,20 @@ class Gate:
             self._wait_for_device(session.fabric)
         if session.groups.finish_outstanding():
             loop.before_gate(closed_gates)
-            if self._lender.active:
-                self._lender.tell_due()
-            actions = session.tell(_GRADIENTS_COMPLETED)
+            if self._migration_source.active:
+                self._migration_source.request_switch()
+            actions = session.dispatch(_GRADIENTS_COMPLETED)
             entry = actions[0] if actions else None
             if isinstance(entry, EnterGate) and (passed := self._reduce(entry.pending)) is not None:
-                actions = session.tell(GatePassed(pending=passed) if passed else _GATE_PASSED)
+                actions = session.dispatch(GatePassed(pending=passed) if passed else _BARRIER_PASSED)
                 if actions and isinstance(actions[-1], ApplyUpdate):
                     if self._exchange.offers:
                         self._exchange.withdraw()
-                    if self._lender.active:
-                        self._lender.after_gate(passed, self._recorder, self._progress.closed_gates)
-                    session.groups.settle(place=Place.AFTER_GATE)
+                    if self._migration_source.active:
+                        self._migration_source.after_barrier(
+                            passed, self._recorder, self._progress.closed_gates
+                        )
+                    session.groups.settle(place=Place.AFTER_BARRIER)
                     if self._faults.ordered:
                         self._faults.at("after_gate")
                     session.groups.waits.end(session.page.phase_since_ns)
@@ -191,7 +193,7 @@ class Gate:
                     return
         outcome = loop.recover()
         if outcome is Outcome.ROLL:
-            session.groups.settle(place=Place.AFTER_GATE)
+            session.groups.settle(place=Place.AFTER_BARRIER)
             session.page.enter(Phase.UPDATE)
             return
         loop.interrupt(outcome)
@@ -215,22 +217,24 @@ class Gate:
         session = self._session
         groups = session.groups
         session.page.enter(Phase.GATE)
-        if session.node_gate is not None:
-            value = session.node_gate.reduce(pending, lambda: groups.poisoned or session.released)
+        if session.local_barrier is not None:
+            value = session.local_barrier.reduce(pending, lambda: groups.poisoned or session.released)
             if self._faults.ordered:
-                self._faults.miss_gate()
+                self._faults.miss_barrier()
             return None if groups.poisoned else value
         world = groups.members[0]
         if world.inner is None:
             return None
         try:
-            gate = world.far_gate = world.far_gate or FarGate(world.inner, world.getRank(), world.size())
-            world.wait_for(gate.contribute(pending))
+            barrier = world.network_barrier = world.network_barrier or NetworkBarrier(
+                world.inner, world.getRank(), world.size()
+            )
+            world.wait_for(barrier.contribute(pending))
         except RuntimeError as error:
             groups.poison(f"commit barrier: {str(error).splitlines()[0][:200]}")
             if groups.observing and not groups.poisoned:
                 raise  # an unprotected job does not recover
             return None
         if self._faults.ordered:
-            self._faults.miss_gate()
-        return None if groups.poisoned else gate.largest
+            self._faults.miss_barrier()
+        return None if groups.poisoned else barrier.largest

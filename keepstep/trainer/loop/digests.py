@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
 
-class Proof:
+class DigestWriter:
     """Writes digests to the reports if KEEPSTEP_FINGERPRINT is set (to 1 or "steps")."""
 
     def __init__(self, session: Session, reports: Reports) -> None:

@@ -17,18 +17,18 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.data.batches import Served, clone
-from keepstep.trainer.distributed.interrupt import end_forwards
+from keepstep.trainer.distributed.interrupt import run_always_call_hooks
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.loop.commit_barrier import Gate
-from keepstep.trainer.loop.digests import Proof
+from keepstep.trainer.loop.commit_barrier import CommitBarrier
+from keepstep.trainer.loop.digests import DigestWriter
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
-from keepstep.trainer.loop.warmup import Rehearsal
+from keepstep.trainer.loop.warmup import Warmup
 from keepstep.trainer.migration.source import Lender
-from keepstep.trainer.migration.target import Shadow
+from keepstep.trainer.migration.target import MigrationTarget
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.recovery.recovery import Outcome, Recovery, tell_resumed
+from keepstep.trainer.recovery.recovery import Outcome, Recovery, report_resumed
 from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime import error_classifier
 from keepstep.trainer.runtime.faults import Faults
@@ -41,7 +41,7 @@ from keepstep.trainer.step import Step
 from keepstep.trainer.validation.weight_mutation import Strays
 from keepstep.wire.shared_memory import Phase
 
-ALL_CLOSED = 1 << 30  # another rank has passed all final barriers
+ALL_FINAL_BARRIERS = 1 << 30  # another rank has passed all final barriers
 _BLOCK_ENDED = BlockEnded()
 
 LATE_CHANGE = (
@@ -61,56 +61,62 @@ class Loop:
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: Lender,
         cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
-        take_over: Callable[[], None],
+        on_promoted: Callable[[], None],
     ) -> None:
         self.session = session
         self.reports = reports
         self.progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
         self.recorder = Recorder(session.page, session.protected, limit, session.checks)
         self.recorder.on_record = session.keeper.send
-        self.exchange = StateExchange(session, self.recorder, faults, self.stand_at)
-        self._strays = Strays(session)
+        self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
+        self._weight_checker = Strays(session)
         self.recovery = Recovery(
             session,
             self.exchange.receive,
-            self._serve_standing,
+            self._serve_as_donor,
             self.exchange.replicas,
             progress=progress,
             faults=faults,
-            lender=lender,
+            migration_source=migration_source,
         )
-        shadow = Shadow(session, self.recorder, faults, self.stand_at)
-        self.rehearsal = Rehearsal(
-            session, self, shadow, progress=progress, reports=reports, cursor=cursor, become_rank=become_rank
+        migration_target = MigrationTarget(session, self.recorder, faults, self.set_position)
+        self.warmup = Warmup(
+            session,
+            self,
+            migration_target,
+            progress=progress,
+            reports=reports,
+            cursor=cursor,
+            become_rank=become_rank,
         )
-        self.gate = Gate(
+        self.barrier = CommitBarrier(
             session,
             self,
             progress=progress,
             faults=faults,
-            lender=lender,
+            migration_source=migration_source,
             recorder=self.recorder,
             exchange=self.exchange,
-            rehearsal=self.rehearsal,
+            warmup=self.warmup,
         )
         if session.device_type == "cuda":
-            timing.install(session, self.gate)
-        self.proof = Proof(session, reports)
+            timing.install(session, self.barrier)
+        self.digests = DigestWriter(session, reports)
         self.in_block = False
         self._cursor = cursor
         registered = (*session.protected.others.values(), *session.protected.per_rank.values())
         self._registered_generators = list(filter(is_generator, registered)) if cursor is not None else []
         self._until = until
-        self._take_over = take_over
-        self._took_over = False
+        self._on_promoted = on_promoted
+        self._just_promoted = False
         self._served: list[Served] = []  # since the last commit
         self._replay: deque[Served] = deque()
         self._trailing: list[Served] = []  # served after the last update, until the loop has ended
@@ -127,7 +133,7 @@ class Loop:
 
     @property
     def barrier_passed(self) -> bool:
-        return self.gate.passed
+        return self.barrier.passed
 
     @property
     def _steps_done(self) -> int:
@@ -142,42 +148,42 @@ class Loop:
         if self.in_block:
             raise UsageError("the next step was requested inside `with step:`. Leave the block first.")
         if session.rehearsing:
-            rehearsed = self.rehearsal.next_step()
-            if rehearsed is not None:
-                return rehearsed
+            warmup_step = self.warmup.next_step()
+            if warmup_step is not None:
+                return warmup_step
             self._micro = 0
-            self._took_over = True
+            self._just_promoted = True
         while True:
             session.page.enter(Phase.BETWEEN)
-            self._turn()
-            if self._took_over:  # the rank's state is restored, and no step has run yet
-                self._took_over = False
-                self._take_over()
+            self._recover_and_rewind()
+            if self._just_promoted:  # the rank's state is restored, and no step has run yet
+                self._just_promoted = False
+                self._on_promoted()
             if self.progress.closed_gates:  # this worker took over a rank that had finished
                 self.progress.final_step = self._steps_done
-                self.proof.at_end(self.progress.final_step)
+                self.digests.at_end(self.progress.final_step)
                 raise StopIteration
             try:
-                step = self._serve()
+                step = self._next_batch_step()
             except StepInterrupted:  # in a collective of the loader
                 self.progress.rewind_due = True
                 continue
             if step is not None:
                 return step
-            if self.pass_empty_gate():
+            if self.pass_final_barrier():
                 raise StopIteration
 
-    def _turn(self) -> None:
+    def _recover_and_rewind(self) -> None:
         """Recover if something failed since the last block, and rewind to the step's start."""
         session = self.session
-        while session.must_turn:
+        while session.needs_recovery:
             if self.recover() is Outcome.REDO:
                 self.progress.rewind_due = True
             session.page.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
         if self.progress.rewind_due:
             self.progress.rewind_due = False
-            self._put_back()
-            self.gate.scalers.forget_step()
+            self._restore_step_start()
+            self.barrier.scalers.forget_step()
             self._micro = 0
             replayable = self._cursor is None or self._cursor.replayable
             if not all(replayable and served.is_intact() for served in self._served):
@@ -186,11 +192,11 @@ class Loop:
         if self._replay:
             self._offer(self._start_cursor)
 
-    def _put_back(self) -> None:
-        self._strays.before_redo()
+    def _restore_step_start(self) -> None:
+        self._weight_checker.before_redo()
         self.recorder.put_back(self.session.machine.step_count)
 
-    def _serve(self) -> Step | None:
+    def _next_batch_step(self) -> Step | None:
         """Return the next batch as a step, or None at the end of the loop."""
         if self._replay:
             served = self._replay.popleft()
@@ -249,7 +255,7 @@ class Loop:
         served = clone(batch) if self._clones_batches else batch
         return Step(self, number=number, micro=micro, index=self._batches + micro, batch=served)
 
-    def _place(self) -> dict[str, Any] | None:
+    def _position(self) -> dict[str, Any] | None:
         """Return the data position after the batches fetched so far.
 
         Returns None if there is no loader and every step had one batch.
@@ -263,11 +269,11 @@ class Loop:
     def _boundary(self) -> None:
         """Start a new step: offer the state to waiting workers and write the state record."""
         session, machine = self.session, self.session.machine
-        cursor = self._start_cursor = self._place()
+        cursor = self._start_cursor = self._position()
         if session.serving is not None:
             self._offer(cursor)
-        if self._lender.active:
-            self._lender.lend(cursor, self.progress.closed_gates)
+        if self._migration_source.active:
+            self._migration_source.offer_state(cursor, self.progress.closed_gates)
         if self._faults.ordered:
             self._faults.at("between")
         with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
@@ -282,16 +288,16 @@ class Loop:
             self._warned_late = True
             session.say(LATE_CHANGE)
         self.recorder.remember(machine.step_count)
-        self._strays.step_begins()
+        self._weight_checker.step_begins()
 
-    def _serve_standing(self, action: ServeState) -> None:
+    def _serve_as_donor(self, action: ServeState) -> None:
         """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
         if self._served:
-            self._put_back()
+            self._restore_step_start()
             rng.restore(self.recorder.start_rng)
             cursor = self._start_cursor
         else:
-            cursor = self._place()
+            cursor = self._position()
         self.exchange.offer(action, cursor, self.progress.closed_gates)
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
@@ -300,10 +306,10 @@ class Loop:
             action, session.serving = session.serving, None
             self.exchange.offer(action, cursor, self.progress.closed_gates)
 
-    def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
+    def set_position(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
         """Move the loop to `step`, with the data cursor and final barrier count of its state record."""
         self.progress.closed_gates = closed_gates
-        self._strays.forget()
+        self._weight_checker.forget()
         self._trailing.clear()
         self._served.clear()
         self._replay.clear()
@@ -312,7 +318,7 @@ class Loop:
         if self._cursor is not None and cursor is not None:
             self._restore_cursor(cursor, verify=own)
         self._batches = step - closed_gates if cursor is None else cursor["served"]
-        self.gate.scalers.forget_step()
+        self.barrier.scalers.forget_step()
 
     # ---- the block ------------------------------------------------------------------------------
 
@@ -321,7 +327,7 @@ class Loop:
         if self.in_block:
             raise UsageError("`with step:` blocks cannot be nested: each block is one step.")
         self.in_block = True
-        self.gate.passed = False
+        self.barrier.passed = False
         session = self.session
         if not session.rehearsing:
             session.page.enter(Phase.STEP)
@@ -336,15 +342,15 @@ class Loop:
         if self._faults.ordered:
             self._faults.end_block()
         if session.rehearsing:
-            if error is None and self.gate.passed:
-                self.rehearsal.committed()
+            if error is None and self.barrier.passed:
+                self.warmup.committed()
             return isinstance(error, StepInterrupted)
         if error is not None:
-            return self._unwound(error)
+            return self._handle_block_error(error)
         if not self._clones_batches and self._served and self._served[-1].is_changed():
             self._clones_batches = True
             session.say("the script modifies its batches in place; it gets copies from now on")
-        if self.gate.passed:
+        if self.barrier.passed:
             self._commit()
         elif session.groups.poisoned:
             self.progress.rewind_due = True
@@ -353,14 +359,14 @@ class Loop:
         session.groups.settle(place=Place.OUTSIDE)
         return False
 
-    def _unwound(self, error: BaseException) -> bool:
+    def _handle_block_error(self, error: BaseException) -> bool:
         session = self.session
         groups = session.groups
         groups.settle(place=Place.OUTSIDE)
         self.reports.drop()
         if isinstance(error, StepInterrupted):
             return True  # the barrier has recovered and set `rewind_due`
-        if isinstance(error, UsageError) or self.gate.passed:
+        if isinstance(error, UsageError) or self.barrier.passed:
             return False
         if not isinstance(error, Exception | SystemExit):
             return False
@@ -378,10 +384,10 @@ class Loop:
         """
         session = self.session
         after = session.next_lineage
-        if self.in_block and not self.gate.hook.changed_weights:
+        if self.in_block and not self.barrier.hook.changed_weights:
             self.recorder.check_before_gate()
-            self._strays.before_gate()
-        cursor = self._place()
+            self._weight_checker.before_gate()
+        cursor = self._position()
         self.exchange.replicas.at_barrier()
         self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
         if self.reports.waiting:
@@ -410,7 +416,7 @@ class Loop:
         self.recorder.write_block_end()
         if self._faults.ordered:
             self._faults.at("block_end")
-        session.tell(_BLOCK_ENDED)
+        session.dispatch(_BLOCK_ENDED)
         session.groups.failed = ""
         session.page.step = session.machine.step_count
         self._batches += len(self._served)
@@ -425,11 +431,11 @@ class Loop:
         if self._committed_ns:
             session.page.count_step(spent_ns, computed_ns)
         self._committed_ns = now_ns
-        if self.progress.resumption_due and not session.must_turn:
+        if self.progress.resumption_due and not session.needs_recovery:
             self.progress.resumption_due = False
-            tell_resumed(session, self.reports)
-        self._strays.committed()
-        self.proof.after_commit()
+            report_resumed(session, self.reports)
+        self._weight_checker.committed()
+        self.digests.after_commit()
 
     # ---- asides ---------------------------------------------------------------------------------
 
@@ -438,7 +444,7 @@ class Loop:
         if self.in_block:
             raise UsageError("step.aside() inside `with step:`: move it before the block.")
         if self.session.rehearsing:
-            self.rehearsal.ran_aside = True
+            self.warmup.ran_aside = True
             return
         if self.exchange.offers:  # an evaluation may swap other weights in
             self.session.page.enter(Phase.WAITING)
@@ -454,7 +460,7 @@ class Loop:
         groups = self.session.groups
         groups.settle(place=Place.OUTSIDE)
         if isinstance(error, StepInterrupted):
-            end_forwards(error)
+            run_always_call_hooks(error)
         if error is None or isinstance(error, StepInterrupted):
             return True
         if isinstance(error, Exception) and (groups.poisoned or groups.find_failure() is not None):
@@ -464,7 +470,7 @@ class Loop:
 
     # ---- the end --------------------------------------------------------------------------------
 
-    def pass_empty_gate(self) -> bool:
+    def pass_final_barrier(self) -> bool:
         """Pass a barrier after the last step, without an update, so that no rank exits early.
 
         Returns False if it was interrupted, in which case a step may have to be retried first.
@@ -474,30 +480,30 @@ class Loop:
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()
         self._replay.clear()
-        self.gate.passed = False
-        self._offer(self._place())
+        self.barrier.passed = False
+        self._offer(self._position())
         steps = self._steps_done
         first = self.progress.closed_gates == 0
         session.page.loop_exit_step = steps
         try:
             if first:
                 self._redeliver(retried)
-            self.gate.reach(closed_gates=self.progress.closed_gates + 1)
+            self.barrier.reach(closed_gates=self.progress.closed_gates + 1)
             self.progress.closed_gates += 1
-            session.tell(_BLOCK_ENDED)
+            session.dispatch(_BLOCK_ENDED)
             session.page.step = session.machine.step_count
             session.groups.settle(place=Place.CLOSING)
-            self._serve_to_the_last()
+            self._serve_remaining_targets()
         except StepInterrupted:
             session.page.loop_exit_step = None
             session.groups.settle(place=Place.OUTSIDE)
             self.progress.rewind_due = False
             return False
         except Released:
-            self.progress.closed_gates = ALL_CLOSED
+            self.progress.closed_gates = ALL_FINAL_BARRIERS
         if first:
             self.progress.final_step = steps
-            self.proof.at_end(steps)
+            self.digests.at_end(steps)
         session.page.enter(Phase.DONE)
         return True
 
@@ -510,12 +516,12 @@ class Loop:
                 self._call_loader(self._cursor.deliver, served.batch, retry=True)
         self.session.groups.settle(place=Place.CLOSING)
 
-    def _serve_to_the_last(self) -> None:
+    def _serve_remaining_targets(self) -> None:
         """Keep a finished rank available as a source until its targets have copied the state."""
         session = self.session
-        while session.must_turn or session.serving is not None:
-            if session.must_turn:
+        while session.needs_recovery or session.serving is not None:
+            if session.needs_recovery:
                 self.recover()
             elif session.serving is not None:
-                self._offer(self._place())
+                self._offer(self._position())
                 self.exchange.await_copies()

@@ -31,7 +31,7 @@ class Reports:
         self.waiting: dict[str, Any] = {}  # the values of the current step
         self._descriptor = -1
         self._rank = -1
-        self._said_lost = False
+        self._warned = False
 
     def add(self, values: dict[str, Any]) -> None:
         """Add values to the current step's line. Raises UsageError for a reserved name or a non-number."""
@@ -60,8 +60,8 @@ class Reports:
         try:
             self._append(rank, line)
         except OSError as error:
-            if not self._said_lost:
-                self._said_lost = True
+            if not self._warned:
+                self._warned = True
                 sys.stderr.write(f"keepstep: reports of rank {rank} are lost: {error}\n")
 
     def _append(self, rank: int, line: dict[str, Any]) -> None:

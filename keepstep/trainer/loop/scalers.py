@@ -27,7 +27,7 @@ class Scalers:
             if isinstance(one, torch.amp.GradScaler) and one.is_enabled()
         ]
 
-    def lead(
+    def install(
         self, in_block: Callable[[], bool], reach: Callable[[], None], unsupported: Callable[[str], None]
     ) -> None:
         """Call `reach` after each `scaler.step()` in a block, since a skipped update runs no optimizer hook.

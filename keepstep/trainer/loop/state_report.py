@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.recovery.promotion import tell_journal
+from keepstep.trainer.recovery.promotion import send_replay_log
 from keepstep.trainer.runtime import timeouts
 from keepstep.trainer.state import shard
 from keepstep.trainer.state.manifest import Manifest
@@ -37,7 +37,7 @@ def describe_state(session: Session, recorder: Recorder) -> None:
     compare with.
     """
     assert session.rank is not None
-    tell_journal(session, whole=True)
+    send_replay_log(session, whole=True)
     protected, step = session.protected, session.machine.step_count
     split = session.machine.shard != shard.shard_identity(protected.parameters())
     replica_set = session.machine.shard if split else ""

@@ -74,7 +74,7 @@ class UnmanagedUpdates:
 
     def start_unprotected_loop(self, reason: str) -> None:
         """Stay in the setup phase for the rest of the job."""
-        self._session.groups.journal = None
+        self._session.groups.replay_log = None
         self._session.groups.settle(place=Place.SETUP)
         self._session.checks.passed(LOOP)  # a warm-up's reason no longer applies
         self._session.checks.failed(LOOP, reason, self.count)
@@ -97,7 +97,7 @@ class UnmanagedUpdates:
         updates = self._by_optimizer[optimizer] = self._by_optimizer.get(optimizer, 0) + 1
         self.count = session.page.step = max(self.count, updates)
         if self.count > MAX_WARMUP_UPDATES:
-            session.groups.journal = None
+            session.groups.replay_log = None
 
 
 def _initializes_state() -> bool:

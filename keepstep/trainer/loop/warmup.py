@@ -11,13 +11,13 @@ from torch.nn.parallel import DistributedDataParallel
 from keepstep.errors import StepInterrupted
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.loop.reports import Reports
-from keepstep.trainer.migration.target import Shadow
+from keepstep.trainer.migration.target import MigrationTarget
 from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.step import Step, StepLoop
 
-REHEARSED_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
+WARMUP_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
 UNGUARDED_ASIDE = (
     "warning: this replacement warmed up by running step.aside() for steps 0 and 1 with untrained weights, and "
     "the script did not check run.live. If those asides write checkpoints, guard the writes with `if run.live:`."
@@ -30,10 +30,10 @@ def _steps_needed() -> int:
     """
     wrappers = find_wrappers(with_built())
     static = any(isinstance(one, DistributedDataParallel) and one.static_graph for one in wrappers)
-    return REHEARSED_STEPS + static
+    return WARMUP_STEPS + static
 
 
-class Rehearsal:
+class Warmup:
     """Yields the warm-up steps.
 
     `become_rank` blocks until the worker is assigned a rank. It returns False if the worker must first follow
@@ -44,7 +44,7 @@ class Rehearsal:
         self,
         session: Session,
         loop: StepLoop,
-        shadow: Shadow,
+        migration_target: MigrationTarget,
         *,
         progress: Progress,
         reports: Reports,
@@ -57,23 +57,23 @@ class Rehearsal:
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
-        self._shadow = shadow
+        self._migration_target = migration_target
         self.ran_aside = False
         self._done = 0
-        self._needed = REHEARSED_STEPS
+        self._needed = WARMUP_STEPS
         self._micro = 0
         self._step: Step | None = None
 
     def next_step(self) -> Step | None:
         """Return the next warm-up step, or None once the worker runs a rank."""
-        self._shadow.conclude()
-        while self._done >= self._needed and not self._shadow.due:
+        self._migration_target.verify_update()
+        while self._done >= self._needed and not self._migration_target.due:
             self._micro = 0
             if self._cursor is not None:
                 self._cursor.restart()
             self._reports.drop()
             if self._become_rank():
-                self._shadow.settle()
+                self._migration_target.restore_rank_state()
                 if self.ran_aside and not self._progress.script_reads_live:
                     self._session.say(UNGUARDED_ASIDE)
                 return None
@@ -90,12 +90,12 @@ class Rehearsal:
         self._step = Step(self._loop, number=self._done, micro=micro, index=micro, batch=batch)
         return self._step
 
-    def at_gate(self) -> None:
+    def at_barrier(self) -> None:
         """In a migration, follow the source and receive its gradients. Raises StepInterrupted if that ends
         early.
         """
         assert self._step is not None
-        if self._done >= self._needed and not self._shadow.stand_in(self._step):
+        if self._done >= self._needed and not self._migration_target.follow(self._step):
             raise StepInterrupted("this worker was assigned a rank during its warm-up")
 
     def committed(self) -> None:

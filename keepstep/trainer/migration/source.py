@@ -19,7 +19,7 @@ from keepstep.core.worker.events import PlanDue
 from keepstep.errors import ProtectionError
 from keepstep.trainer.rank_state.gradients import gradients_of
 from keepstep.trainer.recovery.device_transfer import uses_nccl
-from keepstep.trainer.recovery.manifests import manifest_of, sums_of
+from keepstep.trainer.recovery.manifests import build_manifest, sums_of
 from keepstep.trainer.state.tensors import local_part
 from keepstep.transfer import StateServer
 from keepstep.transfer.pinned import Buffer
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 
 # How long, and in how many steps, a source waits at the commit barrier for a copy in progress.
-PATIENCE_S = 0.05
-PATIENT_STEPS = 3
+COPY_WAIT_S = 0.05
+MAX_COPY_WAITS = 3
 
 
 class Keys:
@@ -41,7 +41,7 @@ class Keys:
     def __init__(self, target: int) -> None:
         self.state = f"move/{target}/state"
         self.switch = f"move/{target}/switch"
-        self.proof = f"move/{target}/proof"
+        self.checksums = f"move/{target}/proof"
 
 
 class Lender:
@@ -53,8 +53,8 @@ class Lender:
         self.active = False  # whether a migration from this rank is in progress
         self._target: int | None = None
         self._keys = Keys(-1)
-        self._noted = threading.Condition()
-        self._patience = 0
+        self._reported = threading.Condition()
+        self._waits_left = 0
         self._held_step: int | None = None  # as reported by the target
         self._forced = False
         self._recorder: Recorder | None = None  # set when the switch is decided
@@ -69,29 +69,29 @@ class Lender:
                 session.link.welcome.advertise,
                 session.identity.token,
                 tls=None if tls is None else tls.server(),
-                on_note=self._note,
+                on_note=self._on_target_report,
             )
         if target != self._target:
             self._target, self._keys = target, Keys(target)
-            self._held_step, self._forced, self._patience = None, False, PATIENT_STEPS
+            self._held_step, self._forced, self._waits_left = None, False, MAX_COPY_WAITS
             self.active = True
         session.link.send(
             MigrationSourceReady(worker=session.worker, target=target, address=self._server.address)
         )
 
-    def _note(self, key: str, held: int | None) -> None:
+    def _on_target_report(self, key: str, held: int | None) -> None:
         """Record the step whose state the target holds. Runs on the server thread.
 
         `held` is None if the target cannot finish a copy within one step.
         """
         if key == self._keys.state:
-            with self._noted:
+            with self._reported:
                 self._held_step, self._forced = held, held is None
-                self._noted.notify_all()
+                self._reported.notify_all()
 
     # ---- training thread ------------------------------------------------------------------------
 
-    def lend(self, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+    def offer_state(self, cursor: dict[str, Any] | None, closed_gates: int) -> None:
         """Offer the state from the start of a step until its update."""
         assert self._server is not None
         planned = self._session.machine.planned is not None
@@ -99,7 +99,7 @@ class Lender:
         if (planned and not self._forced) or self._server.awaited(self._keys.state):
             session, skip = self._session, self._reason_to_skip()
             extra = {"skip": skip, "workload": dataclasses.asdict(session.page.workload)}
-            manifest, buffers = manifest_of(
+            manifest, buffers = build_manifest(
                 session, cursor, closed_gates, tensors={} if skip else None, extra=extra
             )
             self._offer(self._keys.state, manifest, buffers)
@@ -112,30 +112,30 @@ class Lender:
         return reason_to_skip(
             state_bytes=sum(one.nbytes for one in session.protected.tensors().values() if one.is_cuda),
             gradient_bytes=sum(local_part(one).nbytes for one in on_device if one.requires_grad),
-            window_s=session.page.workload.step_s + PATIENCE_S,
+            window_s=session.page.workload.step_s + COPY_WAIT_S,
             nccl=uses_nccl(session),
         )
 
-    def tell_due(self) -> None:
+    def request_switch(self) -> None:
         """Request the switch at the coming commit barrier if the targets hold this step's state."""
         session = self._session
         plan, step = session.machine.planned, session.machine.step_count
         if plan is None or session.worker not in plan.donors:
             return
-        if self._held_step != step and not self._forced and self._patience:
+        if self._held_step != step and not self._forced and self._waits_left:
             self._await_copy(step)
         if self._forced:
-            session.tell(PlanDue(number=plan.number, step=None))
+            session.dispatch(PlanDue(number=plan.number, step=None))
         elif self._held_step == step and self._all_hold(plan, step):
-            session.tell(PlanDue(number=plan.number, step=step))
+            session.dispatch(PlanDue(number=plan.number, step=step))
 
     def _await_copy(self, step: int) -> None:
         """Wait briefly for a copy in progress, which the update would otherwise invalidate."""
         assert self._server is not None
         if self._server.taken(self._keys.state):
-            self._patience -= 1
-            with self._noted:
-                self._noted.wait_for(lambda: self._held_step == step or self._forced, PATIENCE_S)
+            self._waits_left -= 1
+            with self._reported:
+                self._reported.wait_for(lambda: self._held_step == step or self._forced, COPY_WAIT_S)
 
     def _all_hold(self, plan: Generation, step: int) -> bool:
         """Publish that this source's target is ready, and return whether all targets of the plan are."""
@@ -150,7 +150,7 @@ class Lender:
         except (RuntimeError, OSError, ProtectionError):
             return False  # the store was aborted; the cause is reported elsewhere
 
-    def after_gate(self, passed: int, recorder: Recorder, closed_gates: int) -> None:
+    def after_barrier(self, passed: int, recorder: Recorder, closed_gates: int) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.
 
         `passed` is the barrier's result. It equals the plan's number if the switch happens at the end of this
@@ -164,7 +164,7 @@ class Lender:
         gradients = {} if self._forced else gradients_of(session.protected.parameters())
         after = session.next_lineage
         self._recorder = recorder
-        manifest, buffers = manifest_of(
+        manifest, buffers = build_manifest(
             session,
             None,
             closed_gates,
@@ -177,13 +177,13 @@ class Lender:
         )
         self._offer(self._keys.switch, manifest, buffers)
 
-    def prove(self) -> None:
+    def offer_checksums(self) -> None:
         """Offer checksums of the updated state, and the state record including late changes."""
         if self._target is None or self._forced:
             return
         extra = {"sums": sums_of(self._session), "record": self._recorder.payload if self._recorder else b""}
-        manifest, _ = manifest_of(self._session, None, 0, tensors={}, extra=extra)
-        self._offer(self._keys.proof, manifest, [])
+        manifest, _ = build_manifest(self._session, None, 0, tensors={}, extra=extra)
+        self._offer(self._keys.checksums, manifest, [])
 
     def end(self) -> None:
         """Withdraw all offers, because a generation without this migration has started."""

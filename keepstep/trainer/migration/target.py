@@ -25,7 +25,7 @@ from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.manifests import sums_of
-from keepstep.trainer.recovery.state_sync import SetPosition, copy_in_place, take_values
+from keepstep.trainer.recovery.state_sync import SetPosition, copy_in_place, load_shared_values
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
@@ -38,37 +38,39 @@ from keepstep.wire.chunks import digests_of
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 
-LOOK_S = 0.1  # how often a waiting target checks whether a generation includes it
+POLL_S = 0.1  # how often a waiting target checks whether a generation includes it
 LONG_COPY_S = 1.0  # a copy that fails after this long would not be saved by the source's short wait
-COPIES_UNTIL_TOO_LARGE = 2
+MAX_FAILED_COPIES = 2
 
 
-class NamedMeanwhileError(Exception):
+class RankAssignedError(Exception):
     """An announced generation includes this worker, which must stop following the source and join it."""
 
 
-class PreparedAnewError(Exception):
+class MigrationChangedError(Exception):
     """The controller sent a new `Prepare`, which invalidates the state copied so far."""
 
 
-class Shadow:
+class MigrationTarget:
     """Follows one source until the switch. Runs entirely on the training thread."""
 
-    def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
+    def __init__(
+        self, session: Session, recorder: Recorder, faults: Faults, set_position: SetPosition
+    ) -> None:
         self._session = session
         self._recorder = recorder
         self._faults = faults
-        self._stand_at = stand_at
-        self._order: Prepare | None = None  # the migration in progress
+        self._set_position = set_position
+        self._prepare: Prepare | None = None  # the migration in progress
         self._held: int | None = None  # the step whose state is in this worker's tensors
         self._seen = -1  # the newest step that the source has offered
         self._failed_copies = 0
         self._skipped = False  # no further pre-copy is tried from this source
-        self._told: bool | None = None  # whether the last copy finished in time, as last reported
+        self._reported_fits: bool | None = None  # whether the last copy finished in time, as last reported
         self._address = ""
         self._bytes, self._seconds = 0, 0.0
         self._switch: dict[str, Any] | None = None  # the values sent with the gradients
-        self._crossed = Received(bytes=0, seconds=0.0, sources=(), replanned=0)
+        self._received = Received(bytes=0, seconds=0.0, sources=(), replanned=0)
         self._source = -1
         self._adopted: dict[str, Any] | None = None
         tls = TlsFiles.from_environment()
@@ -81,32 +83,32 @@ class Shadow:
         wanted = session.prepare is not None and session.announced is None
         return wanted and session.prepare.rank == dist.get_rank()  # type: ignore[union-attr]
 
-    def stand_in(self, step: Step) -> bool:
+    def follow(self, step: Step) -> bool:
         """Follow the source from the commit barrier until the switch.
 
         Returns True if the source's gradients are in place and must be applied, or False to unwind the step.
         """
         session = self._session
         session.page.enter(Phase.WAITING)
-        priority.step_back()
+        priority.deprioritize()
         try:
             while self.due:
-                self._order = order = session.prepare
-                assert order is not None
-                self._address, self._source = order.address, order.source
-                self._told, self._held, self._failed_copies, self._seen = None, None, 0, -1
+                self._prepare = prepare = session.prepare
+                assert prepare is not None
+                self._address, self._source = prepare.address, prepare.source
+                self._reported_fits, self._held, self._failed_copies, self._seen = None, None, 0, -1
                 self._skipped = False
                 try:
                     return self._follow(step)
-                except PreparedAnewError:
+                except MigrationChangedError:
                     continue
             return False  # the migration is now for another rank: change rank first
-        except NamedMeanwhileError:
+        except RankAssignedError:
             return False
         finally:
-            priority.step_forward()
+            priority.restore_priority()
             with session.lock:
-                if session.prepare is self._order:
+                if session.prepare is self._prepare:
                     session.prepare = None
 
     def _follow(self, step: Step) -> bool:
@@ -114,16 +116,16 @@ class Shadow:
         assert session.prepare is not None
         keys = Keys(session.worker)
         while True:
-            self._look()
-            if self._failed_copies < COPIES_UNTIL_TOO_LARGE:
+            self._check_interrupted()
+            if self._failed_copies < MAX_FAILED_COPIES:
                 self._copy(keys.state)
-                if self._held is None and self._failed_copies < COPIES_UNTIL_TOO_LARGE:
+                if self._held is None and self._failed_copies < MAX_FAILED_COPIES:
                     continue
-            self._say_ready()
+            self._report_ready()
             if not self._wait_for_plan():
                 continue
-            too_large = self._failed_copies >= COPIES_UNTIL_TOO_LARGE
-            if not self._note(keys.state, None if too_large else self._held):
+            too_large = self._failed_copies >= MAX_FAILED_COPIES
+            if not self._notify_source(keys.state, None if too_large else self._held):
                 continue
             switch = self._await_switch(keys)
             if switch is not None:
@@ -134,7 +136,7 @@ class Shadow:
     def _copy(self, key: str) -> None:
         """Try once to copy the state of one step. Sets `_held` if the copy finishes before the step ends."""
         session = self._session
-        manifest = self._manifest(key, LOOK_S, self._seen)
+        manifest = self._manifest(key, POLL_S, self._seen)
         if manifest is None:
             return
         # The first offer may be for a step that is nearly over. Later offers arrive as their step begins.
@@ -144,31 +146,31 @@ class Shadow:
         if content["skip"]:
             self._skip(content["skip"])
             return
-        session.tell(CopyStarted())
+        session.dispatch(CopyStarted())
         began_s = time.monotonic()
         try:
             result = copy_in_place(session, self._faults, [self._address], key, manifest, self._tls)
         except TransferError as error:
-            self._look()
+            self._check_interrupted()
             self._failed_copies += fresh
             if fresh and time.monotonic() - began_s > LONG_COPY_S:
                 self._skip(f"it did not finish within one step ({error})")
-            elif self._failed_copies >= COPIES_UNTIL_TOO_LARGE:
+            elif self._failed_copies >= MAX_FAILED_COPIES:
                 session.say(f"a step is too short to copy the state: {error}")
             return
         self._failed_copies, self._held = 0, manifest.step
         self._bytes, self._seconds = result.bytes, time.monotonic() - began_s
 
     def _skip(self, reason: str) -> None:
-        self._skipped, self._failed_copies = True, COPIES_UNTIL_TOO_LARGE
+        self._skipped, self._failed_copies = True, MAX_FAILED_COPIES
         self._session.say(f"skipping the pre-copy: {reason}")
 
-    def _say_ready(self) -> None:
+    def _report_ready(self) -> None:
         """Report readiness. Report again if the copy for the switch has a different outcome than the first."""
         session, fits = self._session, self._held is not None
-        if self._told is fits or session.prepare is None:
+        if self._reported_fits is fits or session.prepare is None:
             return
-        self._told = fits
+        self._reported_fits = fits
         session.link.send(
             MigrationTargetReady(
                 worker=session.worker,
@@ -184,9 +186,9 @@ class Shadow:
         session = self._session
         known = session.plan is not None
         with session.lock:
-            while session.plan is None and session.announced is None and session.prepare is self._order:
+            while session.plan is None and session.announced is None and session.prepare is self._prepare:
                 session.lock.wait(1.0)
-        self._look()
+        self._check_interrupted()
         if not known and not self._skipped:
             self._held, self._failed_copies = None, 0  # from now on the source waits briefly for a copy
         return known
@@ -196,11 +198,11 @@ class Shadow:
     def _await_switch(self, keys: Keys) -> Manifest | None:
         """Return the manifest of the switch, or None if the source starts another step instead."""
         while True:
-            self._look()
-            switch = self._manifest(keys.switch, LOOK_S)
+            self._check_interrupted()
+            switch = self._manifest(keys.switch, POLL_S)
             if switch is not None:
                 return switch
-            copies = self._failed_copies < COPIES_UNTIL_TOO_LARGE
+            copies = self._failed_copies < MAX_FAILED_COPIES
             if copies and self._manifest(keys.state, 0.02, self._seen) is not None:
                 return None
 
@@ -215,7 +217,7 @@ class Shadow:
             gradients = fit_gradients(session.protected.parameters(), {spec.name for spec in switch.tensors})
             landing = Landing(gradients[spec.name] for spec in switch.tensors)
             token = session.identity.token
-            self._crossed = receive(
+            self._received = receive(
                 [self._address],
                 token,
                 key,
@@ -231,31 +233,31 @@ class Shadow:
             self._recorder.load_buffers(content)
         except (TransferError, WireError, ValueError, KeyError, RuntimeError) as error:
             session.say(f"could not receive the gradients of step {switch.step}: {error}")
-            session.tell(CopyStarted())  # the copied state is now one step old
+            session.dispatch(CopyStarted())  # the copied state is now one step old
             return False
-        take_values(session, self._recorder, content)
+        load_shared_values(session, self._recorder, content)
         step.number = switch.step
         self._switch = content
         return True
 
     # ---- after the update -----------------------------------------------------------------------
 
-    def conclude(self) -> None:
+    def verify_update(self) -> None:
         """Adopt the state that the script's update produced, if it matches the source's checksums."""
         content, self._switch = self._switch, None
         if content is None:
             return
         session = self._session
         try:
-            proof, record = self._proof()
-        except NamedMeanwhileError:
-            proof, record = None, b""
+            expected, record = self._fetch_checksums()
+        except RankAssignedError:
+            expected, record = None, b""
         own = sums_of(session)
-        if proof is None or proof != own:
-            differing = [] if proof is None else [name for name in own if proof.get(name) != own[name]]
+        if expected is None or expected != own:
+            differing = [] if expected is None else [name for name in own if expected.get(name) != own[name]]
             found = (
                 f"{', '.join(differing[:3]) or 'the set of tensors'} differ"
-                if proof
+                if expected
                 else "no checksums received"
             )
             session.say(f"could not verify the last step's update ({found}); requesting the full state")
@@ -265,46 +267,46 @@ class Shadow:
         if not content["record"]:
             return
         lineage = Lineage(after["digest"], after["step"], tuple(after["tail"]))
-        session.tell(StateAdopted(step=after["step"], lineage=lineage))
+        session.dispatch(StateAdopted(step=after["step"], lineage=lineage))
         self._adopted = content
 
     def _download(self, lineage: str) -> bytes | None:
         """Fetch a state record too large to be sent with the checksums. None forces a full transfer."""
-        assert self._order is not None
+        assert self._prepare is not None
         try:
-            return fetch_record(self._session, self._order.rank, lineage).data
+            return fetch_record(self._session, self._prepare.rank, lineage).data
         except (OSError, KeepstepError) as error:
             self._session.say(f"could not fetch the source's per-rank state: {error}")
             return None
 
-    def _proof(self) -> tuple[dict[str, int] | None, bytes]:
+    def _fetch_checksums(self) -> tuple[dict[str, int] | None, bytes]:
         """Return the source's checksums and state record, both taken after the update."""
         until_s = time.monotonic() + timeout_s(self._session, "proof")
         while time.monotonic() < until_s:
-            manifest = self._manifest(Keys(self._session.worker).proof, LOOK_S)
+            manifest = self._manifest(Keys(self._session.worker).checksums, POLL_S)
             if manifest is not None:
                 content = serialization.from_bytes(manifest.values)
                 return content["sums"], content["record"]
             if self._session.announced is not self._session.plan:
-                raise NamedMeanwhileError
+                raise RankAssignedError
         return None, b""
 
-    def settle(self) -> None:
+    def restore_rank_state(self) -> None:
         """Restore the source's per-rank state, once this worker runs the rank."""
         content, self._adopted = self._adopted, None
         session = self._session
         if content is None or not session.machine.has_state:
             return
         record = self._recorder.load(content["record"])
-        self._stand_at(session.machine.step_count, record["cursor"], record["closed"], own=True)
+        self._set_position(session.machine.step_count, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         session.page.step = session.machine.step_count
         session.link.send(
             StateReceived(
                 worker=session.worker,
                 generation=session.generation_number,
-                transfer_s=self._crossed.seconds,
-                bytes=self._crossed.bytes,
+                transfer_s=self._received.seconds,
+                bytes=self._received.bytes,
                 sources=(self._source,),
                 bit_exact=True,
             )
@@ -312,11 +314,11 @@ class Shadow:
 
     # ---- helpers --------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_interrupted(self) -> None:
         if self._session.announced is not None:
-            raise NamedMeanwhileError
-        if self._session.prepare is not self._order:
-            raise PreparedAnewError
+            raise RankAssignedError
+        if self._session.prepare is not self._prepare:
+            raise MigrationChangedError
 
     def _manifest(self, key: str, wait_s: float, after: int = -1) -> Manifest | None:
         """Wait up to `wait_s` for the source to offer a step later than `after`. Return None if it does not."""
@@ -327,7 +329,7 @@ class Shadow:
             time.sleep(0.005)  # a dead source fails at once; a new generation will follow
             return None
 
-    def _note(self, key: str, held: int | None) -> bool:
+    def _notify_source(self, key: str, held: int | None) -> bool:
         try:
             tell_source(self._address, self._session.identity.token, key, held, tls=self._tls)
         except (TransferError, KeepstepError, ProtectionError):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
 
-def manifest_of(
+def build_manifest(
     session: Session,
     cursor: dict[str, Any] | None,
     closed_gates: int,

@@ -17,7 +17,7 @@ from keepstep.core.worker.events import CopyStarted
 from keepstep.errors import UsageError
 from keepstep.trainer.data.samplers import set_sampler_rank
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.distributed.replay_log import Journal
+from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.parallel import resets
 from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.parallel.wrappers import with_built
@@ -35,39 +35,40 @@ if TYPE_CHECKING:
 FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll may query every agent of the job
 
 
-def fetch_journal(session: Session, rank: int, *, whole: bool = False) -> Journal:
+def fetch_replay_log(session: Session, rank: int, *, whole: bool = False) -> ReplayLog:
     """Fetch the replay log of `rank`, waiting until its setup is over, or with `whole` its first steps too."""
     limit_s = timeout_s(session, "setup")
     deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
     while True:
+        # "journal" is the wire name of the replay log.
         answer = session.link.fetch("journal", rank, lineage=WHOLE if whole else "")
-        if answer.data is not None and ((journal := Journal.from_bytes(answer.data)).whole or not whole):
-            journal.fetch_whole = functools.partial(fetch_journal, session, rank, whole=True)
-            return journal
+        if answer.data is not None and ((replay_log := ReplayLog.from_bytes(answer.data)).whole or not whole):
+            replay_log.fetch_whole = functools.partial(fetch_replay_log, session, rank, whole=True)
+            return replay_log
         if time.monotonic() > deadline_s:
             session.leave(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LAST_POLL_S)
 
 
-def tell_journal(session: Session, *, whole: bool = False) -> None:
+def send_replay_log(session: Session, *, whole: bool = False) -> None:
     """Send this rank's replay log to the agent: after setup, and again with `whole` after the first steps."""
-    journal = session.groups.journal
-    if journal is None:
+    replay_log = session.groups.replay_log
+    if replay_log is None:
         return  # a replacement: the original worker has already sent the log
     if session.rehearsing or session.rank is None:
-        journal.setup_over = True
+        replay_log.setup_over = True
         return
-    if not journal.setup_over:
+    if not replay_log.setup_over:
         state = {storage_key(tensor) for tensor in session.protected.whole_tensors().values()}
-        for text in journal.end_setup(state):
+        for text in replay_log.end_setup(state):
             session.say(text)
-    journal.whole, journal.groups = whole, [group.key for group in session.groups]
-    journal.parameters = _names_of_parameters(session)
-    data = journal.to_bytes()
+    replay_log.whole, replay_log.groups = whole, [group.key for group in session.groups]
+    replay_log.parameters = _names_of_parameters(session)
+    data = replay_log.to_bytes()
     session.link.send(ReplayLogStored(worker=session.worker, rank=session.rank, data=data, whole=whole))
     if whole:
-        session.groups.journal = None
+        session.groups.replay_log = None
 
 
 def _names_of_parameters(session: Session) -> str:
@@ -83,14 +84,14 @@ class Promotion:
     def __init__(
         self,
         session: Session,
-        rehearsed_rank: int,
+        warmup_rank: int,
         on_rank_change: Callable[[int, int], None] | None,
         *,
         symmetric: bool,
     ):
         self.symmetric = symmetric
         self._session = session
-        self._rehearsed_rank = rehearsed_rank
+        self._warmup_rank = warmup_rank
         self._on_rank_change = on_rank_change
 
     def become_rank(self) -> bool:
@@ -110,27 +111,27 @@ class Promotion:
             session.link.send(WorkerIdle(worker=session.worker, readiness="hot", held_bytes=held))
         generation = session.await_rank(symmetric=False)
         if generation is None:
-            priority.step_back()
+            priority.deprioritize()
             assert session.prepare is not None
-            if session.prepare.rank != self._rehearsed_rank:
+            if session.prepare.rank != self._warmup_rank:
                 self._change_rank(reranker, session.prepare.rank)
             return False
-        priority.step_forward()
+        priority.restore_priority()
         rank = generation.rank_of(session.worker)
         assert rank is not None
-        if rank != self._rehearsed_rank:
+        if rank != self._warmup_rank:
             self._change_rank(reranker, rank)
-            session.tell(CopyStarted())  # any pre-copied state belongs to another rank
+            session.dispatch(CopyStarted())  # any pre-copied state belongs to another rank
         set_rank_environment(rank)
         session.learn_shard()
-        session.groups.journal = None
+        session.groups.replay_log = None
         session.groups.settle(solo=False, place=Place.OUTSIDE, poisoned=True)
         session.rehearsing = False
         session.join()
         return True
 
     def _change_rank(self, reranker: Reranker, rank: int) -> None:
-        old = self._rehearsed_rank
+        old = self._warmup_rank
         try:
             reranker.check(old, rank)
             reranker.apply(old, rank)
@@ -139,7 +140,7 @@ class Promotion:
         except UsageError as error:
             self._session.leave(f"built as rank {old}, it cannot become rank {rank}: {error}")
         own = [group.key for group in self._session.groups]
-        expected = fetch_journal(self._session, rank)
+        expected = fetch_replay_log(self._session, rank)
         if own != expected.groups:
             self._session.leave(
                 f"this spare was built as rank {old} with the groups {own}, but rank {rank} has "
@@ -154,4 +155,4 @@ class Promotion:
         set_rank_environment(rank, provisional=True)
         if self._on_rank_change is not None:
             self._on_rank_change(old, rank)
-        self._rehearsed_rank = rank
+        self._warmup_rank = rank

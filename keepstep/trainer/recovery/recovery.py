@@ -36,7 +36,7 @@ from keepstep.trainer.cuda.eager_setup import EagerSetup
 from keepstep.trainer.cuda.monitor import monitored_fabric
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed import ddp
-from keepstep.trainer.distributed.barriers import NodeGate
+from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.reports import Reports
@@ -61,7 +61,7 @@ class Outcome(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
+class TransferResult:
     """The result of a state transfer."""
 
     bytes: int
@@ -84,9 +84,9 @@ def open_fabric(session: Session, generation: Generation) -> None:
     store.connect(session.directory.dial_store(generation))
     fabric = make_fabric(session)
     with session.lock:
-        if session.node_gate is not None:
-            session.node_gate.close()
-            session.node_gate = None
+        if session.local_barrier is not None:
+            session.local_barrier.close()
+            session.local_barrier = None
         session.fabric = fabric
         session.groups.follow(fabric)
         session.page.generation = generation.number
@@ -103,7 +103,7 @@ def make_fabric(session: Session) -> GlooFabric:
     return GlooFabric(host)
 
 
-def meet(session: Session, generation: Generation) -> None:
+def rendezvous(session: Session, generation: Generation) -> None:
     """Wait for all members and exchange their addresses. Store errors propagate."""
     store, fabric, identity = session.store, session.fabric, session.identity
     assert store is not None
@@ -112,19 +112,19 @@ def meet(session: Session, generation: Generation) -> None:
     members = generation.members
     timeouts.publish(session, store)
     store.set(f"member/{members.index(session.worker)}", json.dumps(own))
-    pages = {}
-    for member, told in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
-        other = json.loads(told)
+    segments = {}
+    for member, data in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
+        other = json.loads(data)
         if member != session.worker:
             fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])
         if other["node"] == identity.node:
-            pages[member] = str(other["page"])
-    playing = session.worker in generation.ranks
-    if playing and pages.keys() >= set(generation.ranks):
-        others = [pages[worker] for worker in generation.ranks if worker != session.worker]
-        gate = NodeGate(generation.number, identity.page_path, others)
+            segments[member] = str(other["page"])
+    has_rank = session.worker in generation.ranks
+    if has_rank and segments.keys() >= set(generation.ranks):
+        others = [segments[worker] for worker in generation.ranks if worker != session.worker]
+        barrier = LocalBarrier(generation.number, identity.page_path, others)
         with session.lock:
-            session.node_gate = gate
+            session.local_barrier = barrier
 
 
 def connect_group(session: Session, group: Any) -> None:
@@ -140,7 +140,7 @@ def connect_group(session: Session, group: Any) -> None:
             group.backend_options,
         )
     group.connected(inner, session.page.generation)
-    if session.node_gate is None:  # on a single node, the agent sees every rank's exit
+    if session.local_barrier is None:  # on a single node, the agent sees every rank's exit
         session.fabric.watch()
 
 
@@ -153,7 +153,7 @@ def report_inexact(session: Session, reason: str) -> None:
         )
 
 
-def tell_resumed(session: Session, reports: Reports) -> None:
+def report_resumed(session: Session, reports: Reports) -> None:
     """Report the first committed step of a generation to the controller and in the reports file."""
     assert session.rank is not None
     line = {
@@ -174,17 +174,17 @@ class Recovery:
     def __init__(
         self,
         session: Session,
-        receive: Callable[[ReceiveState], Copied],
+        receive: Callable[[ReceiveState], TransferResult],
         serve: Callable[[ServeState], None],
         replicas: ReplicaChecker | None = None,
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: Lender,
     ) -> None:
         self._progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         self._replicas = replicas
         self._session = session
         self._receive = receive
@@ -200,7 +200,7 @@ class Recovery:
         while True:
             # Repeated in each iteration: a generation may be announced between the end of a copy and its
             # report.
-            session.tell(SafePointReached())
+            session.dispatch(SafePointReached())
             action = session.next_action()
             match action:
                 case Connect(generation=generation):
@@ -219,7 +219,7 @@ class Recovery:
                 case LoadCheckpoint(verdict=verdict):
                     # The controller restarts every rank from the script's own checkpoint.
                     session.say(f"rollback: {verdict.reason}")
-                    session.strand()
+                    session.await_restart()
 
     def _generation(self) -> Generation:
         generation = self._session.machine.generation
@@ -244,18 +244,18 @@ class Recovery:
             with session.lock:
                 if session.is_current(generation):
                     session.say(f"recovery failed: {reason}")
-                    session.tell(CollectiveFailed(reason=reason))
+                    session.dispatch(CollectiveFailed(reason=reason))
             return False
         return True
 
     def _connect(self, generation: Generation) -> None:
         session = self._session
         started_s = time.monotonic()
-        lent = generation.planned and session.worker in generation.donors
-        if lent:
-            self._lender.prove()
-        elif self._lender.active:
-            self._lender.end()
+        is_source = generation.planned and session.worker in generation.donors
+        if is_source:
+            self._migration_source.offer_checksums()
+        elif self._migration_source.active:
+            self._migration_source.end()
         session.groups.settle(poisoned=True)
         if session.fabric is not None:
             session.fabric.cut()
@@ -270,11 +270,11 @@ class Recovery:
         ddp.hand_over(modules)
         open_fabric(session, generation)
         assert session.store is not None
-        ddp.tell_layouts(session.store)
+        ddp.publish_layouts(session.store)
         self._eager_setup.publish(session.store)
         if self._replicas is not None:
             self._replicas.before_rendezvous(session.store)
-        meet(session, generation)
+        rendezvous(session, generation)
         if self._replicas is not None:
             self._replicas.after_rendezvous(session.store)
         ddp.adopt_layouts(session.store)
@@ -286,7 +286,7 @@ class Recovery:
         with session.lock:
             if session.is_current(generation):
                 session.groups.settle(poisoned=False)
-                session.tell(Connected(generation=generation.number))
+                session.dispatch(Connected(generation=generation.number))
 
     def _vote(self, generation: Generation, vote: Vote) -> None:
         session = self._session
@@ -297,12 +297,12 @@ class Recovery:
         members = generation.members
         store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
         votes, limit_s = [], timeouts.timeout_s(session, "vote")
-        for member, told in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
-            other = codec.decode(told)
+        for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
+            other = codec.decode(data)
             if not isinstance(other, Vote) or other.worker != member:
                 raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
             votes.append(other)
-        session.tell(VotesCounted(generation=generation.number, votes=tuple(votes)))
+        session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
         verdict = session.machine.verdict
         if verdict is None or not session.is_current(generation):
             return

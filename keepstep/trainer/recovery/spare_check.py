@@ -28,28 +28,28 @@ SIDE = 256
 KNOWN_SUM = 110_938
 REPETITIONS = 3
 FIRST_DEADLINE_S = 60.0
-UNFIT_WAIT_S = 60.0
+FAILED_CHECK_WAIT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CheckResult:
     """The result of a check. `problem` is empty if it passed. `free_bytes` is 0 if unknown."""
 
-    trouble: str
+    problem: str
     free_bytes: int
     seconds: float
 
 
-def look(device: torch.device) -> Finding:
+def check_device(device: torch.device) -> CheckResult:
     """Run the test computation and measure free memory. Never raises."""
     started_s = time.monotonic()
     try:
-        trouble = _missing_gpu(device) or _multiply(device)
-        free_bytes = 0 if trouble else _free_bytes(device)
+        problem = _missing_gpu(device) or _multiply(device)
+        free_bytes = 0 if problem else _free_bytes(device)
     except Exception as error:  # any error from a broken device is the result
         first = (str(error).splitlines() or [""])[0]
-        trouble, free_bytes = f"{type(error).__name__}: {first[:300]}", 0
-    return Finding(trouble, free_bytes, time.monotonic() - started_s)
+        problem, free_bytes = f"{type(error).__name__}: {first[:300]}", 0
+    return CheckResult(problem, free_bytes, time.monotonic() - started_s)
 
 
 def _missing_gpu(device: torch.device) -> str:
@@ -96,8 +96,8 @@ def held_bytes(device: torch.device) -> int:
     """Return the memory that this process holds on `device`: reserved GPU memory, or resident host memory."""
     if device.type == "cuda":
         return int(torch.cuda.memory_reserved(device))
-    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")
+    segments = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
+    return segments * os.sysconf("SC_PAGE_SIZE")
 
 
 class SpareCheck:
@@ -108,52 +108,54 @@ class SpareCheck:
         self._faults = faults
         self._count = 0
 
-    def before_parking(self) -> None:
+    def run_initial_check(self) -> None:
         """Run and report the first check. If it fails, wait to be killed and never return.
 
         In observe mode, a failure is only reported and the worker continues.
         """
-        told = threading.Event()
-        fit: list[bool] = []
+        done = threading.Event()
+        passed: list[bool] = []
 
         def work() -> None:
-            fit.append(self._look_and_tell())
-            told.set()
+            passed.append(self._check_and_report())
+            done.set()
 
         threading.Thread(target=work, name="keepstep-check", daemon=True).start()
-        if not told.wait(FIRST_DEADLINE_S):
-            self._tell(
-                Finding(f"the device returned no result within {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S)
+        if not done.wait(FIRST_DEADLINE_S):
+            self._report(
+                CheckResult(
+                    f"the device returned no result within {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S
+                )
             )
-        if fit != [True] and not self._session.groups.observing:
-            threading.Event().wait(UNFIT_WAIT_S)
+        if passed != [True] and not self._session.groups.observing:
+            threading.Event().wait(FAILED_CHECK_WAIT_S)
             self._session.leave("the device check failed", status=EXIT_CHECK_FAILED)
 
-    def again(self) -> None:
+    def recheck(self) -> None:
         """Start another check in a new thread. Called on the listener thread at the controller's request."""
         if not self._session.joined:
-            threading.Thread(target=self._look_and_tell, name="keepstep-check", daemon=True).start()
+            threading.Thread(target=self._check_and_report, name="keepstep-check", daemon=True).start()
 
-    def _look_and_tell(self) -> bool:
-        finding = look(device_of(self._session))
+    def _check_and_report(self) -> bool:
+        result = check_device(device_of(self._session))
         self._count += 1
         session = self._session
         for fault in self._faults:
             if fault.strikes(session.worker, session.identity.slot, self._count):
-                finding = Finding(f"injected fault: {fault}", finding.free_bytes, finding.seconds)
-        self._tell(finding)
-        return not finding.trouble
+                result = CheckResult(f"injected fault: {fault}", result.free_bytes, result.seconds)
+        self._report(result)
+        return not result.problem
 
-    def _tell(self, finding: Finding) -> None:
+    def _report(self, result: CheckResult) -> None:
         session = self._session
-        if finding.trouble:
-            session.say(f"cannot run a rank: {finding.trouble}")
+        if result.problem:
+            session.say(f"cannot run a rank: {result.problem}")
         session.link.send(
             SpareChecked(
                 worker=session.worker,
-                ok=not finding.trouble,
-                detail=finding.trouble,
-                free_bytes=finding.free_bytes,
-                seconds=finding.seconds,
+                ok=not result.problem,
+                detail=result.problem,
+                free_bytes=result.free_bytes,
+                seconds=result.seconds,
             )
         )

@@ -22,8 +22,8 @@ from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients, gradients_of
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery import device_transfer
-from keepstep.trainer.recovery.manifests import manifest_of
-from keepstep.trainer.recovery.recovery import Copied
+from keepstep.trainer.recovery.manifests import build_manifest
+from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
@@ -39,7 +39,7 @@ MAX_SOURCES = 8  # enough for a majority and to fill the target's link
 
 
 class SetPosition(Protocol):
-    """Moves the training loop to the position that a state record names: `Loop.stand_at`."""
+    """Moves the training loop to the position that a state record names: `Loop.set_position`."""
 
     def __call__(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None: ...
 
@@ -47,10 +47,12 @@ class SetPosition(Protocol):
 class StateExchange:
     """Serves and receives state for one session."""
 
-    def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
+    def __init__(
+        self, session: Session, recorder: Recorder, faults: Faults, set_position: SetPosition
+    ) -> None:
         self._session = session
         self._faults = faults
-        self._stand_at = stand_at
+        self._set_position = set_position
         self._recorder = recorder
         self.replicas = ReplicaChecker(session, recorder)
         self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
@@ -89,11 +91,11 @@ class StateExchange:
         except ProtectionError as error:
             session.groups.poison(f"offering state: {error}")
             return
-        manifest, buffers = manifest_of(
+        manifest, buffers = build_manifest(
             session,
             cursor,
             closed_gates,
-            tensors=self._standing(tensors, waits=waits),
+            tensors=self._tensors_to_offer(tensors, waits=waits),
             extra={"gradients": self._recorder.gradients.matter, "replica": checked},
             lineage=lineage.digest,
         )
@@ -120,18 +122,18 @@ class StateExchange:
             self._server.withdraw(self._offered)
             session.page.enter(phase)
 
-    def _standing(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
+    def _tensors_to_offer(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
         """Return the tensors to offer. Unless this worker `waits`, those that its next step may change are
         copied.
         """
         protected, recorder = self._session.protected, self._recorder
         tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
         buffers = tensors.keys() & protected.buffers().keys()
-        moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
+        mutable = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
         if recorder.gradients.matter:
-            moving |= gradients_of(protected.parameters())
+            mutable |= gradients_of(protected.parameters())
         return tensors | {
-            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in moving.items()
+            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in mutable.items()
         }
 
     def withdraw(self) -> None:
@@ -154,7 +156,7 @@ class StateExchange:
             session.say(f"worker {target} did not confirm its copy: {error}")
             self.withdraw()  # the caller may now change the state
 
-    def receive(self, action: ReceiveState) -> Copied:
+    def receive(self, action: ReceiveState) -> TransferResult:
         """Receive the state of the recovery plan's target step. Transfer and store errors propagate."""
         session = self._session
         lineage, store = action.verdict.lineage, session.store
@@ -172,7 +174,7 @@ class StateExchange:
         first = next(iter(addresses.values()))
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
-        session.tell(CopyStarted())
+        session.dispatch(CopyStarted())
         gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
         nccl = device_transfer.uses_nccl(session)
         waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
@@ -180,32 +182,32 @@ class StateExchange:
             session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting
         )
         device_transfer.release_sources(session)
-        bit_exact = self._become(manifest, lineage.digest)
-        session.tell(CopyCompleted())
+        bit_exact = self._load_rank_state(manifest, lineage.digest)
+        session.dispatch(CopyCompleted())
         session.page.step = session.machine.step_count  # attribute a later failure to this step, not step 0
         store.set(f"copied/{session.worker}", b"1")
-        return Copied(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
+        return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
-    def _become(self, manifest: Manifest, lineage: str) -> bool:
+    def _load_rank_state(self, manifest: Manifest, lineage: str) -> bool:
         """Load the non-tensor values and the state record. Return False if no matching record exists."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
         self._recorder.forget()
         for name in self.replicas.excluded - session.protected.others.keys():
             shared["values"]["others"].pop(name, None)  # registered on the source only
-        take_values(session, self._recorder, shared)
+        load_shared_values(session, self._recorder, shared)
         rank = session.rank
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
             session.say(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
-            self._stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
+            self._set_position(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
         record = self._recorder.load(answer.data)
         self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
-        self._stand_at(manifest.step, record["cursor"], record["closed"], own=True)
+        self._set_position(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True
 
@@ -253,7 +255,7 @@ def copy_in_place(
     return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
-def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
+def load_shared_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
     """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
     session.protected.modes.give(shared["modes"])

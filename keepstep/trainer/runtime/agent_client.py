@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.errors import ProtectionError, WireError
-from keepstep.trainer.runtime.liveness import Pulse
+from keepstep.trainer.runtime.liveness import LivenessSockets
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
@@ -35,10 +35,10 @@ from keepstep.wire.messages import (
 HANDSHAKE_TIMEOUT_S = 30.0
 FIRST_BACKOFF_S = 0.05
 LAST_BACKOFF_S = 1.0
-LAST_WORD_TIMEOUT_S = 10.0
+EXIT_ACK_TIMEOUT_S = 10.0
 # The latest message of each of these types is resent after a reconnect, because the previous agent may not
 # have forwarded it. All are safe to receive twice. Nothing else is kept, so the buffer is bounded.
-_TOLD_AGAIN = (ReplayLogStored, *TOLD_AGAIN)
+_RESENT_MESSAGES = (ReplayLogStored, *TOLD_AGAIN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Identity:
     worker: int
     node: str
     slot: int
-    page_path: str
+    page_path: str  # the shared-memory segment, from KEEPSTEP_PAGE
     run_dir: str
 
     @classmethod
@@ -80,7 +80,7 @@ class Identity:
         )
 
 
-class Link:
+class AgentClient:
     """A connection to the agent. Any thread may send; `on_message` runs on the listener thread.
 
     `on_orphaned(seconds)` also runs there, if no agent returns in time. The constructor raises
@@ -97,16 +97,16 @@ class Link:
         self._on_message = on_message
         self._on_orphaned = on_orphaned
         self._requests = itertools.count(1)
-        self._unanswered: dict[int, Fetch] = {}
-        self._answers: dict[int, Fetched] = {}
-        self._answered = threading.Condition()
+        self._pending_fetches: dict[int, Fetch] = {}
+        self._replies: dict[int, Fetched] = {}
+        self._changed = threading.Condition()
         self._sending = threading.Lock()
-        self._told: OrderedDict[type, Any] = OrderedDict()
+        self._to_resend: OrderedDict[type, Any] = OrderedDict()
         self._connected = True
-        self._last_words = 0  # exit reasons that an agent has acknowledged
-        self._pulse: Pulse | None = None
+        self._exit_acks = 0  # exit reasons that an agent has acknowledged
+        self._liveness: LivenessSockets | None = None
         try:
-            self._socket, first = self._greet()
+            self._socket, first = self._connect()
         except (OSError, WireError) as error:
             raise ProtectionError(
                 f"the agent at {identity.socket_path} cannot be reached: {error}"
@@ -121,15 +121,17 @@ class Link:
     def start(self) -> None:
         """Start the listener thread and open the liveness sockets."""
         self._thread.start()
-        self._pulse = Pulse(self.identity.socket_path, codec.encode(self.identity.hello("pulse")))
+        self._liveness = LivenessSockets(
+            self.identity.socket_path, codec.encode(self.identity.hello("pulse"))
+        )
 
     def send(self, message: Any) -> bool:
         """Send one message. Return False if the agent is unreachable; the listener thread reconnects."""
         data = codec.encode(message)
         with self._sending:
-            if isinstance(message, _TOLD_AGAIN):
-                self._told[type(message)] = message
-                self._told.move_to_end(type(message))
+            if isinstance(message, _RESENT_MESSAGES):
+                self._to_resend[type(message)] = message
+                self._to_resend.move_to_end(type(message))
             return self._put(data)
 
     def deliver(self, message: Any) -> bool:
@@ -137,10 +139,10 @@ class Link:
 
         Returns False on timeout.
         """
-        before = self._last_words
+        before = self._exit_acks
         self.send(message)
-        with self._answered:
-            return self._answered.wait_for(lambda: self._last_words > before, LAST_WORD_TIMEOUT_S)
+        with self._changed:
+            return self._changed.wait_for(lambda: self._exit_acks > before, EXIT_ACK_TIMEOUT_S)
 
     def fetch(self, what: Any, rank: int, *, lineage: str = "", timeout_s: float = 30.0) -> Fetched:
         """Request a rank's state record or replay log from the agent. Raises ProtectionError on timeout.
@@ -148,14 +150,14 @@ class Link:
         Time without an agent does not count towards `timeout_s`. The orphan timeout bounds it.
         """
         number = next(self._requests)
-        question = Fetch(request=number, what=what, rank=rank, lineage=lineage)
-        with self._answered:
-            self._unanswered[number] = question
-        self.send(question)
+        fetch_request = Fetch(request=number, what=what, rank=rank, lineage=lineage)
+        with self._changed:
+            self._pending_fetches[number] = fetch_request
+        self.send(fetch_request)
         deadline_s = time.monotonic() + timeout_s
-        with self._answered:
+        with self._changed:
             try:
-                while number not in self._answers:
+                while number not in self._replies:
                     if not self._connected:
                         deadline_s = time.monotonic() + timeout_s
                     left_s = deadline_s - time.monotonic()
@@ -163,14 +165,14 @@ class Link:
                         raise ProtectionError(
                             f"the agent did not send the {what} of rank {rank} in {timeout_s} s"
                         )
-                    self._answered.wait(min(left_s, 1.0))
-                return self._answers.pop(number)
+                    self._changed.wait(min(left_s, 1.0))
+                return self._replies.pop(number)
             finally:
-                del self._unanswered[number]
+                del self._pending_fetches[number]
 
     # ---- the connection -------------------------------------------------------------------------
 
-    def _greet(self) -> tuple[socket.socket, Any]:
+    def _connect(self) -> tuple[socket.socket, Any]:
         """Return a new connection and the agent's first message (None on EOF). Raises OSError, WireError."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
@@ -193,43 +195,43 @@ class Link:
 
     def _listen(self) -> None:
         while True:
-            self._hear_all()
+            self._receive_all()
             lost_s = time.monotonic()
             self._set_connected(False)
             # Use the lost agent's timeout. A later agent may set a different one.
             limit_s = self.welcome.orphan_timeout_s
-            if not self._come_back(lost_s + limit_s):
+            if not self._reconnect(lost_s + limit_s):
                 self._on_orphaned(limit_s)
                 return
 
-    def _hear_all(self) -> None:
+    def _receive_all(self) -> None:
         """Dispatch messages until the connection ends. A malformed message counts as a lost connection."""
         try:
             while (frame := framing.recv_frame(self._socket)) is not None:
-                self._hear(codec.decode(frame))
+                self._dispatch(codec.decode(frame))
         except (OSError, WireError):
             pass
 
-    def _hear(self, message: Any) -> None:
+    def _dispatch(self, message: Any) -> None:
         if not isinstance(message, (Fetched, ExitReasonReceived)):
             self._on_message(message)
             return
-        with self._answered:
+        with self._changed:
             if isinstance(message, ExitReasonReceived):
-                self._last_words += 1
-                self._answered.notify_all()
-            elif message.request in self._unanswered:  # a resent request may be answered twice
-                self._answers.setdefault(message.request, message)  # keep the first reply
-                self._answered.notify_all()
+                self._exit_acks += 1
+                self._changed.notify_all()
+            elif message.request in self._pending_fetches:  # a resent request may be answered twice
+                self._replies.setdefault(message.request, message)  # keep the first reply
+                self._changed.notify_all()
 
-    def _come_back(self, deadline_s: float) -> bool:
+    def _reconnect(self, deadline_s: float) -> bool:
         """Reconnect and resend messages that may have been lost. Return False if the deadline passes first."""
         backoff_s = FIRST_BACKOFF_S
         while (left_s := deadline_s - time.monotonic()) > 0:
             time.sleep(min(backoff_s, left_s))
             backoff_s = min(2 * backoff_s, LAST_BACKOFF_S)
             try:
-                connection, first = self._greet()
+                connection, first = self._connect()
             except (OSError, WireError):
                 continue
             if isinstance(first, Fenced):
@@ -240,17 +242,17 @@ class Link:
             with self._sending:
                 self._socket.close()
                 self._socket, self.welcome = connection, first
-                with self._answered:
-                    questions = list(self._unanswered.values())
-                for message in [*self._told.values(), *questions]:
+                with self._changed:
+                    pending = list(self._pending_fetches.values())
+                for message in [*self._to_resend.values(), *pending]:
                     self._put(codec.encode(message))
             self._set_connected(True)
-            if self._pulse is not None:
-                self._pulse.agent_is_back()
+            if self._liveness is not None:
+                self._liveness.reconnect_now()
             return True
         return False
 
     def _set_connected(self, connected: bool) -> None:
-        with self._answered:
+        with self._changed:
             self._connected = connected
-            self._answered.notify_all()
+            self._changed.notify_all()

@@ -28,14 +28,14 @@ class Checks:
     ) -> None:
         self._worker = worker
         self._send = send
-        self._say = say
-        self._held: dict[str, int] = {}  # failing check -> consecutive successes since
+        self._log = say
+        self._successes: dict[str, int] = {}  # failing check -> consecutive successes since
         self.on_disabled: Callable[[], None] = lambda: None
 
     @property
     def disabled(self) -> bool:
         """Whether this worker has turned protection off for the rest of the job."""
-        return SCRIPT in self._held
+        return SCRIPT in self._successes
 
     def unsupported(self, reason: str, step: int) -> None:
         """Handle something in the script that a recovery could not repeat: turn protection off.
@@ -54,25 +54,25 @@ class Checks:
 
     @property
     def failing(self) -> bool:
-        return bool(self._held)
+        return bool(self._successes)
 
     def failed(self, check: str, reason: str, step: int) -> None:
         """Record a failure. It is reported only once until the check passes."""
-        if check not in self._held:
-            self._say(f"no longer protected: {reason}")
+        if check not in self._successes:
+            self._log(f"no longer protected: {reason}")
             self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))
-        self._held[check] = 0
+        self._successes[check] = 0
 
     def held(self, check: str) -> None:
         """Count one success of `check`. Only needs to be called while a check is failing."""
-        if check not in self._held:
+        if check not in self._successes:
             return
-        self._held[check] += 1
-        if self._held[check] >= HELD_BEFORE_PASSED:
-            self._say(f"the {check} check passes again")
+        self._successes[check] += 1
+        if self._successes[check] >= HELD_BEFORE_PASSED:
+            self._log(f"the {check} check passes again")
             self.passed(check)
 
     def passed(self, check: str) -> None:
         """Clear a failed check at once."""
-        if self._held.pop(check, None) is not None:
+        if self._successes.pop(check, None) is not None:
             self._send(SelfCheckPassed(worker=self._worker, check=check))

@@ -31,7 +31,7 @@ ARGUMENT_TEXT = re.compile(
 GLOO_DECORATION = re.compile(r"\[/\S+:\d+\] |\. This is typically caused by.*", re.S)
 
 
-def in_brief(reason: str) -> str:
+def shorten_error(reason: str) -> str:
     """Strip gloo's source location and generic advice from an error message."""
     return GLOO_DECORATION.sub("", reason)
 

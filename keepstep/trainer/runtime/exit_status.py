@@ -16,7 +16,7 @@ _UNBUFFERED = 2
 _file: ctypes.c_void_p | None = None  # the segment's file, positioned at the exit status
 
 
-def leave_status(page_path: str) -> bool:
+def install_status_writer(page_path: str) -> bool:
     """Make every normal exit write its status to the segment. Return False if that is not possible."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "on_exit") or not hasattr(libc, "putw"):
@@ -46,7 +46,7 @@ def leave_status(page_path: str) -> bool:
     return bool(libc.on_exit(ctypes.cast(libc.putw, ctypes.c_void_p), file) == 0)
 
 
-def leave_early(status: int) -> None:
+def write_status(status: int) -> None:
     """Write `status` now. Call this before `os._exit`, which skips the C library's exit handlers."""
     if _file is not None:
         ctypes.CDLL(None).putw(status, _file)

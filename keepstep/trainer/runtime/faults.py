@@ -58,10 +58,10 @@ def read_check_faults(text: str) -> list[CheckFault]:
 class Faults:
     """The faults configured for this job, and their injection points."""
 
-    def __init__(self, faults: list[Fault], marks: Path, session: Session) -> None:
+    def __init__(self, faults: list[Fault], marker_dir: Path, session: Session) -> None:
         self._faults = list(enumerate(faults))
         self.ordered = bool(faults)  # checked by callers, so that steps without faults make no calls
-        self._marks = marks
+        self._marker_dir = marker_dir
         self._session = session
         self._random = random.Random(os.environ.get("KEEPSTEP_FAULT_SEED", str(os.getpid())))
         self._block_s = 0.01
@@ -81,7 +81,7 @@ class Faults:
             return
         for number, fault in self._due(at_target=place.startswith("transfer")):
             if fault.at == place and fault.kind in SIGNALS:
-                self._strike(number, fault)
+                self._inject(number, fault)
 
     def as_source(self, chunks: int) -> None:
         """Inject `transfer_source` faults, after `chunks` chunks of state were sent to a target.
@@ -95,10 +95,10 @@ class Faults:
         for number, fault in self._faults if self._session.live else ():
             due = fault.at == "transfer_source" and fault.step == self._session.machine.step_count
             if due and fault.rank != self._session.rank:
-                while not self._mark(number).exists() and time.monotonic() < until_s:
+                while not self._marker(number).exists() and time.monotonic() < until_s:
                     time.sleep(0.001)
 
-    def miss_gate(self) -> None:
+    def miss_barrier(self) -> None:
         """Inject a `miss` fault: stay in a passed commit barrier until the groups are aborted."""
         for number, fault in self._due():
             if fault.kind == "miss" and self._claim(number):
@@ -111,9 +111,9 @@ class Faults:
         self._block_began_s = time.monotonic()
         for number, fault in self._due():
             if fault.at == "random" and self._claim(number):
-                self._in_a_moment(fault, self._random.uniform(0.0, self._block_s))
+                self._inject_after(fault, self._random.uniform(0.0, self._block_s))
             elif fault.at == "forward":
-                self._on_forward(functools.partial(self._strike, number, fault))
+                self._on_forward(functools.partial(self._inject, number, fault))
             elif fault.at == "backward":
                 self._in_backward(number, fault)
 
@@ -121,7 +121,7 @@ class Faults:
         """Arm the faults that fire when the optimizer has updated only some of the parameters."""
         for number, fault in self._due():
             if fault.at == "update":
-                self._update = _InUpdate(functools.partial(self._strike, number, fault))
+                self._update = _InUpdate(functools.partial(self._inject, number, fault))
                 self._update.__enter__()
 
     def note_block_time(self) -> None:
@@ -139,23 +139,23 @@ class Faults:
             step = verdict.target
         return [(n, f) for n, f in self._faults if f.rank == rank and f.step == step]
 
-    def _mark(self, number: int) -> Path:
-        return self._marks / f"{number}.done"
+    def _marker(self, number: int) -> Path:
+        return self._marker_dir / f"{number}.done"
 
     def _claim(self, number: int) -> bool:
-        self._marks.mkdir(parents=True, exist_ok=True)
+        self._marker_dir.mkdir(parents=True, exist_ok=True)
         try:
-            with open(self._mark(number), "x", encoding="ascii") as mark:
-                mark.write(f"{time.time():.6f} worker {self._session.worker}\n")
+            with open(self._marker(number), "x", encoding="ascii") as marker:
+                marker.write(f"{time.time():.6f} worker {self._session.worker}\n")
         except FileExistsError:
             return False
         return True
 
-    def _strike(self, number: int, fault: Fault, *_: object) -> None:
+    def _inject(self, number: int, fault: Fault, *_: object) -> None:
         if self._claim(number):
             os.kill(os.getpid(), SIGNALS[fault.kind])
 
-    def _in_a_moment(self, fault: Fault, delay_s: float) -> None:
+    def _inject_after(self, fault: Fault, delay_s: float) -> None:
         timer = threading.Timer(delay_s, os.kill, (os.getpid(), SIGNALS[fault.kind]))
         timer.daemon = True
         timer.start()
@@ -168,7 +168,7 @@ class Faults:
             nonlocal seen
             seen += 1
             if seen == BACKWARDS_BEFORE_FAULT:
-                self._strike(number, fault)
+                self._inject(number, fault)
 
         def watch(output: object) -> None:
             if isinstance(output, torch.Tensor) and output.requires_grad:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable
 from types import ModuleType
 from typing import Any, NoReturn
 
-from keepstep.trainer.runtime.exit_status import leave_early
+from keepstep.trainer.runtime.exit_status import write_status
 
 _WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
@@ -47,10 +47,10 @@ def work_and_end(work: Callable[[], None], inherited: Collection[str]) -> NoRetu
     atexit._run_exitfuncs()
     threading.excepthook = lambda _: None  # daemon threads may find their modules gone, as at any exit
     # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
-    _write_out([thing for thing in gc.get_objects() if type(thing) in _WRITERS])
-    _take_apart(inherited)
-    _write_out((sys.stdout, sys.stderr))  # __del__ may have printed
-    leave_early(code)
+    _flush([obj for obj in gc.get_objects() if type(obj) in _WRITERS])
+    _tear_down_modules(inherited)
+    _flush((sys.stdout, sys.stderr))  # __del__ may have printed
+    write_status(code)
     os._exit(code)
 
 
@@ -61,14 +61,14 @@ def _exit_code(end: SystemExit) -> int:
     return 1
 
 
-def _write_out(files: Iterable[Any]) -> None:
+def _flush(files: Iterable[Any]) -> None:
     """Flush open files. Garbage collection may close a text file's buffer before the text is written."""
     for file in files:
         with contextlib.suppress(OSError, ValueError, AttributeError):
             file.flush()
 
 
-def _take_apart(inherited: Collection[str]) -> None:
+def _tear_down_modules(inherited: Collection[str]) -> None:
     """Tear down the script's modules, so that every `__del__` runs.
 
     They are first only removed from `sys.modules`, so that finalizers still find their globals. Modules that
@@ -77,10 +77,10 @@ def _take_apart(inherited: Collection[str]) -> None:
     own = [name for name in sys.modules if name.partition(".")[0] not in inherited]
     left: list[weakref.ref[ModuleType]] = []
     for name in (*own, "__main__"):
-        thing = sys.modules.pop(name)
-        if issubclass(type(thing), ModuleType):  # cffi libraries are not modules
-            left.append(weakref.ref(thing))
-    del thing
+        obj = sys.modules.pop(name)
+        if issubclass(type(obj), ModuleType):  # cffi libraries are not modules
+            left.append(weakref.ref(obj))
+    del obj
     gc.collect()
     for module in [held for ref in left if (held := ref()) is not None]:
         vars(module).clear()

@@ -21,7 +21,7 @@ _CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every 
 _ALL = 0xFFFFFFFF
 
 
-class Pulse:
+class LivenessSockets:
     """Holds the liveness sockets for the life of the process.
 
     Without kernel support there are none, and the agent detects the exit later.
@@ -37,7 +37,7 @@ class Pulse:
         for _ in range(2):
             threading.Thread(target=self._hold, name="keepstep-pulse", daemon=True).start()
 
-    def agent_is_back(self) -> None:
+    def reconnect_now(self) -> None:
         """Reconnect to a restarted agent now, instead of at the next retry."""
         with self._returned:
             self._returned.notify_all()

@@ -14,7 +14,7 @@ import stat
 import sys
 from typing import Any
 
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class _LossyFile(io.FileIO):
@@ -34,13 +34,13 @@ class _LossyFile(io.FileIO):
                 self._lost_bytes = 0
             return super().write(data)
         except OSError as error:
-            if error.errno not in _NO_ROOM:
+            if error.errno not in _DISK_FULL:
                 raise
             self._lost_bytes += size
             return size
 
 
-def outlive_full_disk() -> None:
+def tolerate_full_disk() -> None:
     """Make stdout and stderr tolerate a full disk, unless they are not regular files or the script replaced
     them.
     """

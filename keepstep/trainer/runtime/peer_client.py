@@ -43,7 +43,7 @@ class Directory:
         self._tls = tls
         self._number = -1
         self._peers: Mapping[str, str] = {}
-        self._keepers: Mapping[str, str] = {}
+        self._backup_nodes: Mapping[str, str] = {}
 
     def note(self, announce: Announce) -> None:
         """Apply an announcement, even a repeated one for the same generation: an agent's port may have
@@ -51,12 +51,12 @@ class Directory:
         """
         if announce.generation.number >= self._number:
             self._number = announce.generation.number
-            self._peers, self._keepers = announce.peers, announce.keepers
+            self._peers, self._backup_nodes = announce.peers, announce.keepers
 
     @property
     def keeper(self) -> Route | None:
         """The backup node for this worker's per-rank state, or None if there is none."""
-        node = self._keepers.get(self._identity.node, "")
+        node = self._backup_nodes.get(self._identity.node, "")
         address = self._peers.get(node, "")
         return Route(node, address) if address and node != self._identity.node else None
 
@@ -64,16 +64,20 @@ class Directory:
         """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
         identity, node = self._identity, generation.store
         if node in ("", identity.node):
-            return lambda own: _dial_own_agent(identity, own)
+            return lambda on_socket: _dial_own_agent(identity, on_socket)
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(
                 f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
-        return lambda own: self.dial(Route(node, address), "store", own)
+        return lambda on_socket: self.dial(Route(node, address), "store", on_socket)
 
     def dial(
-        self, route: Route, role: Literal["store", "keep"], own: Own, timeout_s: float = CONNECT_TIMEOUT_S
+        self,
+        route: Route,
+        role: Literal["store", "keep"],
+        on_socket: Own,
+        timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> socket.socket:
         """Open an authenticated connection to another node's agent. Raises OSError, ProtectionError,
         WireError.
@@ -83,14 +87,14 @@ class Directory:
         family, kind, protocol, _, remote = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         sock = socket.socket(family, kind, protocol)
         try:
-            own(sock)
+            on_socket(sock)
             sock.settimeout(timeout_s)
             sock.connect(remote)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if self._tls is not None:
                 sock = self._tls.wrap_socket(sock, server_hostname=host)
-                own(sock)
+                on_socket(sock)
             hello = PeerHello(
                 version=PROTOCOL_VERSION,
                 node=identity.node,
@@ -98,14 +102,14 @@ class Directory:
                 role=role,
                 worker=identity.worker,
             )
-            _introduce(sock, identity.token, hello)
+            _handshake(sock, identity.token, hello)
         except BaseException:
             sock.close()
             raise
         return sock
 
 
-def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
+def _handshake(sock: socket.socket, token: str, hello: PeerHello) -> None:
     """Run the client side of the handshake. Raises WireError (bad peer) or ProtectionError (rejected)."""
     banner = b""
     while len(banner) < auth.BANNER_BYTES:
@@ -126,10 +130,10 @@ def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
         raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
 
 
-def _dial_own_agent(identity: Identity, own: Own) -> socket.socket:
+def _dial_own_agent(identity: Identity, on_socket: Own) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        own(sock)
+        on_socket(sock)
         sock.settimeout(CONNECT_TIMEOUT_S)
         sock.connect(identity.socket_path)
         framing.send_frame(sock, codec.encode(identity.hello("store")))

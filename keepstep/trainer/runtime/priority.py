@@ -21,56 +21,56 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-BACK = 5  # a third of a training rank's weight: the target must still get ready on few cores
+NICE_INCREMENT = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")
-INSISTS_S, PAUSE_S = (
+RETRY_FOR_S, PAUSE_S = (
     10.0,
     0.05,
 )  # unprivileged autogroup writes are limited to ten per second, system-wide
 PASSES = 5  # over all threads, since new ones may start during a pass
 
 
-class _Bound(NamedTuple):
+class _Setting(NamedTuple):
     """A per-thread scheduling setting: accessors by thread id, and its original and lowered values."""
 
     read: Callable[[int], Any]
     write: Callable[[int, Any], None]
     before: Any
-    meanwhile: Any
+    lowered: Any
 
 
-_bound: _Bound | None = None
-_weight = 0  # the desired nice value of the session
+_setting: _Setting | None = None
+_session_nice = 0  # the desired nice value of the session
 
 
-def step_back() -> None:
+def deprioritize() -> None:
     """Lower the CPU priority of this process and its children."""
-    global _bound
-    if _bound is None:
-        _bound = _lower_priority() if _may_come_forward() else _one_core()
-        _change(_bound, _bound.before, _bound.meanwhile)
-        _weigh_session(BACK)
+    global _setting
+    if _setting is None:
+        _setting = _lower_priority() if _can_raise_priority() else _one_core()
+        _change(_setting, _setting.before, _setting.lowered)
+        _set_session_nice(NICE_INCREMENT)
 
 
-def step_forward() -> None:
+def restore_priority() -> None:
     """Undo `deprioritize`, including for threads and processes started since."""
-    global _bound
-    bound, _bound = _bound, None
-    if bound is not None:
-        _change(bound, bound.meanwhile, bound.before)
-        _weigh_session(0)
+    global _setting
+    setting, _setting = _setting, None
+    if setting is not None:
+        _change(setting, setting.lowered, setting.before)
+        _set_session_nice(0)
 
 
-def _weigh_session(nice: int) -> None:
+def _set_session_nice(nice: int) -> None:
     """Set the session's nice value. If the kernel rate-limits the write, retry in the background."""
-    global _weight
+    global _session_nice
     if os.getsid(0) == os.getpid():  # otherwise the session is shared with other processes
-        _weight = nice
-        if not _written(nice):
-            threading.Thread(target=_insist, args=(nice,), name="keepstep-niceness", daemon=True).start()
+        _session_nice = nice
+        if not _try_write(nice):
+            threading.Thread(target=_retry_write, args=(nice,), name="keepstep-niceness", daemon=True).start()
 
 
-def _written(nice: int) -> bool:
+def _try_write(nice: int) -> bool:
     try:
         AUTOGROUP.write_text(str(nice))
     except BlockingIOError:
@@ -80,26 +80,26 @@ def _written(nice: int) -> bool:
     return True
 
 
-def _insist(nice: int) -> None:
-    until_s = time.monotonic() + INSISTS_S
-    while _weight == nice and time.monotonic() < until_s:
+def _retry_write(nice: int) -> None:
+    until_s = time.monotonic() + RETRY_FOR_S
+    while _session_nice == nice and time.monotonic() < until_s:
         time.sleep(PAUSE_S)
-        if _written(nice):
+        if _try_write(nice):
             return
 
 
-def _lower_priority() -> _Bound:
+def _lower_priority() -> _Setting:
     before = os.getpriority(os.PRIO_PROCESS, 0)
     read, write = partial(os.getpriority, os.PRIO_PROCESS), partial(os.setpriority, os.PRIO_PROCESS)
-    return _Bound(read, write, before, min(before + BACK, 19))
+    return _Setting(read, write, before, min(before + NICE_INCREMENT, 19))
 
 
-def _one_core() -> _Bound:
+def _one_core() -> _Setting:
     cores = os.sched_getaffinity(0)
-    return _Bound(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
+    return _Setting(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
 
 
-def _may_come_forward() -> bool:
+def _can_raise_priority() -> bool:
     """Return whether a lowered priority can be raised again. Tested on a temporary thread."""
     allowed = [False]
 
@@ -116,14 +116,14 @@ def _may_come_forward() -> bool:
     return allowed[0]
 
 
-def _change(bound: _Bound, old: Any, new: Any) -> None:
+def _change(setting: _Setting, old: Any, new: Any) -> None:
     """Change the setting from `old` to `new` in all threads. Threads with any other value keep it."""
     for _ in range(PASSES if old != new else 0):
         changed = False
         for thread in _threads("self"):
             with contextlib.suppress(OSError):  # the thread has exited
-                if bound.read(thread) == old:
-                    bound.write(thread, new)
+                if setting.read(thread) == old:
+                    setting.write(thread, new)
                     changed = True
         if not changed:
             return
@@ -141,9 +141,9 @@ def _threads(process: str) -> Iterator[int]:
 @contextlib.contextmanager
 def batch_threads() -> Iterator[None]:
     """Make threads started in this block inherit SCHED_BATCH, unless the user has chosen a policy."""
-    with contextlib.ExitStack() as back:
+    with contextlib.ExitStack() as restore:
         with contextlib.suppress(OSError):  # a sandbox may forbid it
             if os.sched_getscheduler(0) == os.SCHED_OTHER:
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-                back.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+                restore.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
         yield

@@ -13,7 +13,7 @@ class Progress:
         resumption_due: The next commit ends an incident and must be reported to the controller.
         rewind_due: The step that the script has just left is invalid and will be retried.
         final_step: The number of committed steps when the loop ended.
-        closed_gates: Commit barriers passed after the last step: one ends the loop, and one each `run.finish()`.
+        final_barriers: Commit barriers passed after the last step: one ends the loop, and one each `run.finish()`.
         script_reads_live: The script has read `run.live`, so it presumably guards its side effects in a warm-up.
     """
 

@@ -19,7 +19,7 @@ _MAP_FIELDS = (
     *("start_code", "end_code", "start_data", "end_data", "start_brk", "brk", "start_stack"),
     *("arg_start", "arg_end", "env_start", "env_end", "auxv"),
 )
-_shown: Any = None  # kept alive: the kernel reads it for the life of the process
+_cmdline_buffer: Any = None  # kept alive: the kernel reads it for the life of the process
 
 
 class _MemoryMap(ctypes.Structure):
@@ -32,15 +32,15 @@ class _MemoryMap(ctypes.Structure):
     )
 
 
-def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
+def set_proc_cmdline(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Set /proc/self/cmdline and /proc/self/environ, as an exec would. Raises OSError."""
-    global _shown
+    global _cmdline_buffer
     with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
         fields = file.read().rpartition(")")[2].split()
     words = b"".join(os.fsencode(word) + b"\0" for word in command)
     pairs = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in environment.items())
-    shown = ctypes.create_string_buffer(words + pairs)
-    start = ctypes.addressof(shown)
+    buffer = ctypes.create_string_buffer(words + pairs)
+    start = ctypes.addressof(buffer)
     libc = ctypes.CDLL(None, use_errno=True)
     libc.sbrk.restype, libc.sbrk.argtypes = ctypes.c_void_p, [ctypes.c_ssize_t]
     # Field numbers as in proc(5), which counts from 1. The first two fields were cut off above.
@@ -48,14 +48,14 @@ def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
         int(fields[n - 3]) for n in (26, 27, 28, 45, 46, 47)
     )
     middle = start + len(words)
-    told = _MemoryMap(
+    memory_map = _MemoryMap(
         *(code_from, code_to, data_from, data_to, brk, libc.sbrk(0), stack),
         *(start, middle, middle, middle + len(pairs), 0, 0, -1),
     )
-    size = ctypes.c_ulong(ctypes.sizeof(told))
-    if libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, ctypes.byref(told), size, 0) != 0:
+    size = ctypes.c_ulong(ctypes.sizeof(memory_map))
+    if libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, ctypes.byref(memory_map), size, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_MM_MAP)")
-    _shown = shown
+    _cmdline_buffer = buffer
 
 
 def run(command: Sequence[str]) -> None:

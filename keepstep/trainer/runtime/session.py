@@ -44,7 +44,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
-from keepstep.trainer.distributed.barriers import NodeGate
+from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.interrupt import EarlyExit
 from keepstep.trainer.distributed.process_group import ElasticGroup
@@ -52,9 +52,9 @@ from keepstep.trainer.distributed.registry import Groups
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
 from keepstep.trainer.rank_state.backup_client import Keeper
-from keepstep.trainer.runtime.agent_client import Identity, Link
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
-from keepstep.trainer.runtime.error_classifier import in_brief
+from keepstep.trainer.runtime.error_classifier import shorten_error
 from keepstep.trainer.runtime.error_origin import caller_location
 from keepstep.trainer.runtime.peer_client import Directory
 from keepstep.trainer.state.registry import Protected
@@ -66,8 +66,8 @@ from keepstep.wire.tls import TlsFiles
 
 Message = TypeVar("Message")
 
-STRANDED_TIMEOUT_S = 600.0
-COMPLAINT_REPEAT_S = 5.0
+RESTART_TIMEOUT_S = 600.0
+FAILURE_REPORT_REPEAT_S = 5.0
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
 
 IN_OPTIMIZER = (
@@ -76,7 +76,7 @@ IN_OPTIMIZER = (
 )
 
 
-def _make_ring(identity: Identity) -> Ring | None:
+def _make_flight_recorder(identity: Identity) -> Ring | None:
     """Create the flight recorder, or return None: full shared memory must not stop training."""
     try:
         return Ring.create(ring_path(identity.page_path), identity.worker)
@@ -112,14 +112,14 @@ class Session:
         self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
-        self.node_gate: NodeGate | None = None  # only if all ranks are on this node
+        self.local_barrier: LocalBarrier | None = None  # only if all ranks are on this node
         self.retired_stores: list[AgentStore] = []
         self.copying = threading.Event()  # set to cancel state transfers
         self.protected = Protected()
         self.page = Page.open(identity.page_path)
         tls = TlsFiles.from_environment()
         self.directory = Directory(identity, None if tls is None else tls.client())
-        self.link = Link(identity, self._on_message, self._orphaned)
+        self.link = AgentClient(identity, self._on_message, self._orphaned)
         self.keeper = Keeper(
             self,
             self.page,
@@ -129,10 +129,10 @@ class Session:
         )
         self.groups: Groups[ElasticGroup] = Groups(self.link.welcome.world_size)
         self.groups.on_failure = self._on_collective_failure
-        self.groups.on_stranded = self.strand
-        self.groups.on_lost = EarlyExit(self.groups).stand
+        self.groups.on_setup_failure = self.await_restart
+        self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
         self.groups.page = self.page
-        self.groups.ring = _make_ring(identity)
+        self.groups.flight_recorder = _make_flight_recorder(identity)
         self.groups.observing = self.link.welcome.mode == "observe"
         self.checks = Checks(identity.worker, self.link.send, self.say)
         self.checks.on_disabled = self._stop_masking_failures
@@ -185,7 +185,7 @@ class Session:
         return self.groups.poisoned
 
     @property
-    def must_turn(self) -> bool:
+    def needs_recovery(self) -> bool:
         """Whether the training thread must run a recovery before anything else."""
         return self.groups.poisoned or bool(self.todo)
 
@@ -235,7 +235,7 @@ class Session:
 
     # ---- state machine --------------------------------------------------------------------------
 
-    def tell(self, event: WorkerEvent) -> list[WorkerAction]:
+    def dispatch(self, event: WorkerEvent) -> list[WorkerAction]:
         """Pass `event` to the state machine. Run urgent actions now, and queue the rest for the training
         thread.
         """
@@ -243,12 +243,12 @@ class Session:
             actions = self.machine.step(event)
             for action in actions:
                 if type(action) is not EnterGate:  # the commit barrier reads it from the return value
-                    self._carry_out(action)
+                    self._handle_action(action)
             if self.todo:
                 self.lock.notify_all()
         return actions
 
-    def _carry_out(self, action: WorkerAction) -> None:
+    def _handle_action(self, action: WorkerAction) -> None:
         match action:
             case ApplyUpdate(roll=False):
                 pass  # the commit barrier reads it from the return value
@@ -260,7 +260,7 @@ class Session:
             case CutGroups():
                 self.cut(f"generation {self._newest_number()} was announced")
             case Complain(generation=generation, reason=reason):
-                self._complain(generation, reason)
+                self._report_failure(generation, reason)
             case Leave(reason=reason):
                 self.leave(reason)
             case ServeState() if self.machine.phase is WorkerPhase.DONOR:
@@ -274,7 +274,7 @@ class Session:
             case _:
                 self.todo.append(action)
 
-    def _complain(self, generation: int, reason: str) -> None:
+    def _report_failure(self, generation: int, reason: str) -> None:
         self.link.send(
             FailureReported(
                 worker=self.worker,
@@ -286,11 +286,11 @@ class Session:
         )
 
     def _on_collective_failure(self, reason: str) -> None:
-        reason = in_brief(reason)
+        reason = shorten_error(reason)
         if self.groups.observing:
-            self._complain(self.generation_number, reason)  # without waiting: no generation will follow
+            self._report_failure(self.generation_number, reason)  # without waiting: no generation will follow
         else:
-            self.tell(CollectiveFailed(reason=reason))
+            self.dispatch(CollectiveFailed(reason=reason))
 
     def _newest_number(self) -> int:
         newest = self.machine.next_generation or self.machine.generation
@@ -298,7 +298,7 @@ class Session:
 
     def cut(self, reason: str) -> None:
         """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
-        self.groups.poison(reason, complain=False)
+        self.groups.poison(reason, report=False)
         self.copying.set()
         if self.fabric is not None:
             self.fabric.cut()
@@ -308,7 +308,7 @@ class Session:
 
     def next_action(self) -> WorkerAction:
         """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
-        repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
+        repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
         with self.lock:
             while True:
                 if self.released:
@@ -318,8 +318,8 @@ class Session:
                 self.lock.wait(1.0)
                 if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
                     # Repeat the failure report, which may have been lost in a controller failure.
-                    repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
-                    self.tell(CollectiveFailed(reason="still waiting for a generation"))
+                    repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
+                    self.dispatch(CollectiveFailed(reason="still waiting for a generation"))
 
     def is_current(self, generation: Generation) -> bool:
         """Return whether `generation` is still the latest. Hold the lock to act on the result."""
@@ -332,7 +332,7 @@ class Session:
             case Announce(generation=generation, ahead=ahead):
                 self.directory.note(message)
                 self.keeper.turn(self.directory.keeper)
-                self._hear_ahead(generation) if ahead else self._hear(generation)
+                self._on_plan(generation) if ahead else self._on_announce(generation)
             case SetProtected(protected=protected):
                 self.job_protected = protected
             case Prepare():
@@ -356,10 +356,10 @@ class Session:
             case _:
                 self.say(f"ignoring an unexpected message: {type(message).__name__}")
 
-    def _hear(self, generation: Generation) -> None:
+    def _on_announce(self, generation: Generation) -> None:
         with self.lock:
             if self.joined:
-                self.tell(Interrupted(generation=generation))
+                self.dispatch(Interrupted(generation=generation))
                 return
             older = self.announced
             if older is not None and generation.number <= older.number:
@@ -371,10 +371,10 @@ class Session:
             elif older is not None:
                 self.leave(f"generation {generation.number} no longer includes this spare")
 
-    def _hear_ahead(self, generation: Generation) -> None:
+    def _on_plan(self, generation: Generation) -> None:
         with self.lock:
             if self.joined:
-                self.tell(PlanAnnounced(generation=generation))
+                self.dispatch(PlanAnnounced(generation=generation))
             elif self.worker in generation.members:
                 self.plan = generation
                 self.lock.notify_all()
@@ -401,7 +401,7 @@ class Session:
         with self.lock:
             assert self.announced is not None
             self.joined = True
-            self.tell(Interrupted(generation=self.announced))
+            self.dispatch(Interrupted(generation=self.announced))
 
     # ---- setup ----------------------------------------------------------------------------------
 
@@ -432,9 +432,9 @@ class Session:
             self.say(f"exiting: {reason}")
             sys.stdout.flush()
         finally:
-            self.end_now(status)
+            self.exit_now(status)
 
-    def end_now(self, status: int) -> NoReturn:
+    def exit_now(self, status: int) -> NoReturn:
         """Exit without logging. The status is saved in shared memory in case the agent is down."""
         self.page.exit_status = status
         os._exit(status)
@@ -443,7 +443,7 @@ class Session:
         reason = f"job {self.identity.job} has had no agent on this node for {alone_s:.0f} s"
         self.leave(reason, status=EXIT_ORPHANED)
 
-    def strand(self) -> None:
+    def await_restart(self) -> None:
         """Handle a failure during setup: wait to be killed, since all ranks restart.
 
         Raises ConnectionError instead if the job is only observed.
@@ -452,5 +452,5 @@ class Session:
             raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
         self.page.enter(Phase.WAITING)
         self.say("a peer failed during setup; all ranks will restart")
-        threading.Event().wait(STRANDED_TIMEOUT_S)
-        self.leave(f"the job was not restarted within {STRANDED_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)
+        threading.Event().wait(RESTART_TIMEOUT_S)
+        self.leave(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

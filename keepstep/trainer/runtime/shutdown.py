@@ -19,7 +19,7 @@ from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.runtime import error_classifier
 from keepstep.trainer.runtime.error_origin import is_internal
 from keepstep.trainer.runtime.error_origin import script_location as own_line
-from keepstep.trainer.runtime.exit_status import leave_status
+from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
 from keepstep.trainer.runtime.timeouts import timeout_s
@@ -46,25 +46,25 @@ def _trace_crashes() -> None:
         faulthandler.enable(file=STDERR)
 
 
-def decides_on_rubbish(session: Session, progress: Progress) -> bool:
+def has_invalid_results(session: Session, progress: Progress) -> bool:
     """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
-    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
+    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.poisoned_collectives > 0)
 
 
-class Ends:
+class ExitHooks:
     """The exception hook and exit hook of a worker. Installed once per session."""
 
     def __init__(self, session: Session, progress: Progress) -> None:
         self._session = session
         self._progress = progress
         self._failed = False
-        self._older_hook = sys.excepthook
+        self._previous_hook = sys.excepthook
         sys.excepthook = self._on_exception
         atexit.register(self._on_exit)
         self._stacks = _register_stacks()
         _trace_crashes()
-        leave_status(session.identity.page_path)
+        install_status_writer(session.identity.page_path)
 
     def dump_stacks(self) -> None:
         """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""
@@ -77,16 +77,18 @@ class Ends:
         # torch's hook, which calls this one, buffers stderr. That output would be lost if the process exited
         # here.
         with contextlib.redirect_stderr(sys.__stderr__):
-            self._tell(kind, error, trace)
+            self._handle_exception(kind, error, trace)
 
-    def _tell(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def _handle_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
         self._failed = True
         session = self._session
         if isinstance(error, Released):
             self._failed = False
             return
         if isinstance(error, UsageError):
-            self._refused(error, trace)
+            self._report_usage_error(error, trace)
             return
         groups = session.groups
         if (
@@ -96,8 +98,8 @@ class Ends:
             and (failure := error_classifier.lost_peer(error))
         ):
             groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
-            session.strand()
-        self._older_hook(kind, error, trace)
+            session.await_restart()
+        self._previous_hook(kind, error, trace)
         hardware = error_classifier.is_hardware(error)
         internal = not hardware and not session.groups.failed and is_internal(error)
         if internal and not isinstance(error, ProtectionError):
@@ -141,22 +143,22 @@ class Ends:
             )
         )
         if hardware:
-            session.end_now(EXIT_HARDWARE)
+            session.exit_now(EXIT_HARDWARE)
 
-    def _refused(self, error: UsageError, trace: TracebackType | None) -> None:
+    def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
         text = f"{own_line(trace)}: {error}"
         sys.stderr.write(f"{REFUSED}{text}\n")
         sys.stderr.flush()
         sys.stdout.flush()
         self._session.link.deliver(UsageRejected(worker=self._session.worker, message=text))
-        self._session.end_now(EXIT_USAGE)
+        self._session.exit_now(EXIT_USAGE)
 
     def _ended_early(self) -> None:
         """Report a script that exits before its loop has finished. Python does not expose the exit status
         here.
         """
         session = self._session
-        if decides_on_rubbish(session, self._progress):
+        if has_invalid_results(session, self._progress):
             session.leave("the script exited based on an aborted step", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
             session.say(NO_LOOP)

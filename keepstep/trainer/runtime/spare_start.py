@@ -35,12 +35,12 @@ class _RankWaiter:
 
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
-        self._page = Page.open(self._identity.page_path)
+        self._segment = Page.open(self._identity.page_path)
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
 
     def wait(self) -> int:
-        self._page.enter(Phase.PARKED)
+        self._segment.enter(Phase.PARKED)
         lost_s = time.monotonic()
         while (rank := self._listen()) is None:
             if self._welcomed:
@@ -48,8 +48,8 @@ class _RankWaiter:
             if time.monotonic() - lost_s > self._orphan_timeout_s:
                 self._exit(f"no agent for {self._orphan_timeout_s:.0f} s", EXIT_ORPHANED)
             time.sleep(RECONNECT_S)
-        self._page.enter(Phase.SETUP)
-        self._page.close()
+        self._segment.enter(Phase.SETUP)
+        self._segment.close()
         return rank
 
     def _listen(self) -> int | None:
@@ -63,8 +63,8 @@ class _RankWaiter:
                 match codec.decode(frame):
                     case Welcome(orphan_timeout_s=timeout_s):
                         self._welcomed, self._orphan_timeout_s = True, timeout_s
-                        parked = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
-                        framing.send_frame(agent, codec.encode(parked))
+                        idle = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
+                        framing.send_frame(agent, codec.encode(idle))
                         agent.settimeout(None)
                     case Announce(generation=generation) if worker in generation.members:
                         return generation.rank_of(worker)
@@ -78,7 +78,7 @@ class _RankWaiter:
 
     def _exit(self, reason: str, status: int) -> NoReturn:
         print(f"keepstep: spare worker {self._identity.worker} exits: {reason}", file=sys.stderr, flush=True)
-        self._page.exit_status = status
+        self._segment.exit_status = status
         os._exit(status)
 
 
@@ -106,7 +106,7 @@ def main() -> None:
     command = sys.argv[1:]
     if (arguments := _python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
-            script_runner.show_as(command, os.environ)
+            script_runner.set_proc_cmdline(command, os.environ)
         guard_rank_variables(wait_for_rank)
         script_runner.run([command[0], "-u", *arguments])
         return

@@ -12,16 +12,16 @@ class Gpu:
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self.now_s = now_s
-        self.through_s = 0.0
+        self.busy_until_s = 0.0
         self.events = 0
         self.capturing = False
 
     def compute(self, seconds: float) -> None:
-        self.through_s = max(self.through_s, self.now_s()) + seconds
+        self.busy_until_s = max(self.busy_until_s, self.now_s()) + seconds
 
-    def stand_until(self, moment_s: float) -> None:
+    def wait_until(self, moment_s: float) -> None:
         """Make the stream wait for another one until `moment_s`."""
-        self.through_s = max(self.through_s, moment_s)
+        self.busy_until_s = max(self.busy_until_s, moment_s)
 
     def Event(self, enable_timing: bool = False) -> Event:  # noqa: N802 - torch's name
         self.events += 1
@@ -42,7 +42,7 @@ class Event:
 
     def record(self, stream: Gpu) -> None:
         assert stream is self._gpu and not stream.capturing
-        self._passed_s = max(stream.through_s, stream.now_s())
+        self._passed_s = max(stream.busy_until_s, stream.now_s())
 
     def query(self) -> bool:
         return self._passed_s <= self._gpu.now_s()

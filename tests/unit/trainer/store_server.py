@@ -14,7 +14,7 @@ from keepstep.wire.codec import encode
 from keepstep.wire.framing import frame, read_frame
 
 
-class StoreOfAnAgent:
+class StoreServer:
     """Serves a store. `requests` counts the requests of all clients."""
 
     def __init__(self, folder: Path) -> None:

@@ -26,13 +26,13 @@ def test_cpu_tensors_use_gloo() -> None:
 
 
 def test_unused_gpus_produce_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
-    session: Any = SimpleNamespace(device_type="cpu", say=said.append)
+    logged: list[str] = []
+    session: Any = SimpleNamespace(device_type="cpu", say=logged.append)
     run = Run(Mock(session=session))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert run.device.type == "cpu" and not said
+    assert run.device.type == "cpu" and not logged
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     assert [run.device.type, run.device.type] == ["cpu", "cpu"]
-    assert len(said) == 1 and 'backend="cpu:gloo,cuda:nccl"' in said[0]
+    assert len(logged) == 1 and 'backend="cpu:gloo,cuda:nccl"' in logged[0]
     session.device_type = "cuda"
     assert run.device.type == "cuda"

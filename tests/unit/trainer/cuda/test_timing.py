@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.trainer.cuda import timing
-from keepstep.trainer.cuda.timing import DeviceWaits
+from keepstep.trainer.cuda.timing import DeviceWaitTimer
 from keepstep.trainer.loop.loop import Loop
 from keepstep.trainer.runtime.progress import Progress
 from tests.unit.trainer.fake_gpu import Event, Gpu
@@ -25,24 +25,24 @@ class Rank:
         self.now_s = 0.0
         self.generation = 0
         self.gpu = Gpu(lambda: self.now_s)
-        self.waits = DeviceWaits(self.gpu, lambda: self.generation)
-        self.until: Callable[[float], None] = self.waits.around(self._stand_until)
-        self.told_s: list[float] = []
+        self.waits = DeviceWaitTimer(self.gpu, lambda: self.generation)
+        self.until: Callable[[float], None] = self.waits.around(self._wait_until)
+        self.reported_s: list[float] = []
         self.commit()
 
-    def _stand_until(self, moment_s: float) -> None:
+    def _wait_until(self, moment_s: float) -> None:
         self.now_s = max(self.now_s, moment_s)
 
     def commit(self) -> None:
-        self.told_s.append(self.waits.take(12345) / 1e9)
+        self.reported_s.append(self.waits.take(12345) / 1e9)
 
     def own_s(self) -> float:
         """End the current step and return its compute time, which is reported when the next step ends."""
         self.commit()
-        self.now_s = self.gpu.through_s
+        self.now_s = self.gpu.busy_until_s
         self.gpu.compute(1.0)
         self.commit()
-        return self.told_s[-1]
+        return self.reported_s[-1]
 
     def train_with_ddp(self, backward_s: float) -> None:
         """Run a step with two buckets. The stream waits for the slowest rank, and the host at the barrier."""
@@ -50,7 +50,7 @@ class Rank:
         for _ in range(2):
             self.gpu.compute(backward_s / 2)
             self.waits.handed_ns = 1
-        self.gpu.stand_until(began_s + STEP_S)
+        self.gpu.wait_until(began_s + STEP_S)
         self.until(began_s + STEP_S)
         self.until(began_s + STEP_S + 0.002)
         self.gpu.compute(0.005)  # the update: the host does not wait for it
@@ -63,8 +63,8 @@ def test_compute_time_differs_between_ranks_with_equal_step_time(backward_s: flo
     for _ in range(4):
         rank.train_with_ddp(backward_s)
     # The latest update is still running when the host ends the step, so it is reported one step later.
-    assert rank.told_s[:2] == [0.0, 0.0]
-    assert rank.told_s[2:] == pytest.approx([backward_s + 0.005] * 3)
+    assert rank.reported_s[:2] == [0.0, 0.0]
+    assert rank.reported_s[2:] == pytest.approx([backward_s + 0.005] * 3)
 
 
 def test_overlapped_communication_is_not_a_wait() -> None:
@@ -83,7 +83,7 @@ def test_waits_are_counted_per_micro_batch() -> None:
     for number in (1, 2, 3):
         rank.gpu.compute(0.010)
         rank.waits.handed_ns = 1
-        rank.gpu.stand_until(number * 0.030)
+        rank.gpu.wait_until(number * 0.030)
         rank.waits.end(0)  # the block's end
         rank.waits.end(0)
     rank.gpu.compute(0.010)
@@ -108,7 +108,7 @@ def test_step_with_recovery_is_discarded() -> None:
     rank.commit()
     rank.train_with_ddp(0.060)
     rank.train_with_ddp(0.060)
-    assert rank.told_s[3:] == pytest.approx([0.045, 0.045, 0.045, 0.065])
+    assert rank.reported_s[3:] == pytest.approx([0.045, 0.045, 0.045, 0.065])
 
 
 def test_failed_wait_is_still_recorded() -> None:
@@ -135,7 +135,7 @@ def test_no_events_are_recorded_during_graph_capture() -> None:
 
 
 def test_events_are_reused_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timing, "MOST_WAITS", 10)
+    monkeypatch.setattr(timing, "MAX_WAITS", 10)
     rank = Rank()
     made = []
     for _ in range(20):
@@ -149,7 +149,7 @@ def test_events_are_reused_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(100):
         stuck.until(stuck.now_s + 0.001)
         stuck.commit()
-    assert len(stuck.waits._ahead) == timing.MOST_STEPS and stuck.told_s[-1] == 0
+    assert len(stuck.waits._ahead) == timing.MOST_STEPS and stuck.reported_s[-1] == 0
 
 
 def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,17 +163,17 @@ def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None
         Mock(),
         progress=Progress(),
         faults=Mock(),
-        lender=Mock(),
+        migration_source=Mock(),
         cursor=None,
         until=None,
         become_rank=Mock(),
         take_over=Mock(),
     )
-    loop.gate.hook.handle.remove()
+    loop.barrier.hook.handle.remove()
     for _ in range(4):
         rank.gpu.compute(0.030)
         loop._commit()
-        rank.now_s = rank.gpu.through_s
+        rank.now_s = rank.gpu.busy_until_s
     assert [call.args[1] for call in session.page.count_step.call_args_list] == [0, 30_000_000, 30_000_000]
 
 

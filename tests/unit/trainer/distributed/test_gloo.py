@@ -25,12 +25,12 @@ from keepstep.trainer.distributed import gloo
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.process_group import ElasticGroup
 from keepstep.trainer.distributed.registry import Groups, Place
-from keepstep.trainer.runtime.error_classifier import in_brief
+from keepstep.trainer.runtime.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.trainer.distributed.slow_broadcast import tensor_of
 
 RANKS, ROUNDS, FREE_S = 3, 30, 20.0
-HALF_WAY = Path(__file__).with_name("slow_broadcast.py")
+MID_MESSAGE = Path(__file__).with_name("slow_broadcast.py")
 
 
 def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:
@@ -78,7 +78,7 @@ def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatc
     # All ranks share this process, so each mistakes the others' held sockets for gloo's and waits the full
     # hold time.
     monkeypatch.setattr(gloo, "HOLD_S", 0.3)
-    dice = random.Random(5)
+    rng = random.Random(5)
     for number in range(ROUNDS):
         groups = connected(number)
         running = [
@@ -87,7 +87,7 @@ def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatc
         ]
         for thread in running:
             thread.start()
-        time.sleep(dice.uniform(0.0, 0.01))
+        time.sleep(rng.uniform(0.0, 0.01))
         cutting = [threading.Thread(target=group.registry.fabric.cut) for group in groups]  # type: ignore[union-attr]
         for thread in cutting:
             thread.start()
@@ -117,17 +117,17 @@ def test_slow_receive_does_not_time_out() -> None:
 
 
 @contextlib.contextmanager
-def half_way(
-    folder: Path, sender: int, complain: Callable[[str], None] = lambda reason: None
+def mid_message(
+    folder: Path, sender: int, report: Callable[[str], None] = lambda reason: None
 ) -> Iterator[tuple[ElasticGroup, Any]]:
     """A broadcast between two ranks, one of which is killed in the middle of the message."""
-    command = [sys.executable, str(HALF_WAY), str(folder), str(sender)]
+    command = [sys.executable, str(MID_MESSAGE), str(folder), str(sender)]
     with subprocess.Popen(command, env={**os.environ, **WITH_TORCH}) as peer:
         try:
             fabric, store = GlooFabric("127.0.0.1"), dist.FileStore(str(folder / "store"), 2)
             fabric.add_peers([("127.0.0.1", int(store.get("port")))])
             group = elastic(fabric, store, 0, 2)
-            group.registry.on_failure = complain
+            group.registry.on_failure = report
             fabric.watch()
             tensor, received = tensor_of(folder, 0), tensor_of(folder, 1 - sender)
             if sender == 0:
@@ -146,7 +146,7 @@ def half_way(
 @pytest.mark.parametrize("sender", [0, 1])
 def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender: int, waits_in: str) -> None:
     """gloo notifies neither the receiver nor the sender of a partial message."""
-    with half_way(tmp_path, sender) as (group, work):
+    with mid_message(tmp_path, sender) as (group, work):
         inner, fabric = work._operation.work, group.registry.fabric
         assert fabric is not None
         fabric.cut()
@@ -155,16 +155,16 @@ def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender
         freed.join(FREE_S)
         assert not freed.is_alive(), "it waits for ever"
         assert group.registry.poisoned
-        assert not inner.is_completed(), "gloo has ended it after all: nobody had to be freed"
+        assert not inner.is_completed(), "gloo completed the operation, so no waiter had to be released"
 
 
 @pytest.mark.usefixtures("nursery")
 @pytest.mark.parametrize("sender", [0, 1])
 def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: int) -> None:
     """If the peer's whole node died, a survivor's failure report is the first sign of it."""
-    complaints: queue.Queue[str] = queue.Queue()
-    with half_way(tmp_path, sender, complaints.put) as (group, work):
-        assert complaints.get(timeout=5.0) == "the connection to a rank at 127.0.0.1 has ended"
+    failures: queue.Queue[str] = queue.Queue()
+    with mid_message(tmp_path, sender, failures.put) as (group, work):
+        assert failures.get(timeout=5.0) == "the connection to a rank at 127.0.0.1 has ended"
         assert group.registry.poisoned and not work._operation.work.is_completed()
         group.registry.fabric.cut()
         group.registry.drain()
@@ -174,7 +174,7 @@ def test_peer_exit_outside_a_step_is_not_a_failure() -> None:
     registry = Groups(2)
     fabric = GlooFabric("127.0.0.1")
     registry.follow(fabric)
-    for place, is_settled in ((Place.OUTSIDE, False), (Place.AFTER_GATE, False), (Place.CLOSING, True)):
+    for place, is_settled in ((Place.OUTSIDE, False), (Place.AFTER_BARRIER, False), (Place.CLOSING, True)):
         registry.settle(place=place)
         assert fabric.on_hangup("10.0.0.2") is is_settled
         assert not registry.poisoned
@@ -209,8 +209,8 @@ def wait_and_detach(group: ElasticGroup, work: Any, waits_in: str) -> None:
 
 def test_failure_reason_omits_gloo_source_location_and_advice() -> None:
     text = (
-        "gate: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:5: Connection reset "
+        "commit barrier: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [127.0.0.1]:5: Connection reset "
         "by peer. This is typically caused by a remote worker hanging or bugs in the application. GLHF!"
     )
-    assert in_brief(text) == "gate: Read error [127.0.0.1]:5: Connection reset by peer"
-    assert in_brief("[1] is no reason") == "[1] is no reason"
+    assert shorten_error(text) == "commit barrier: Read error [127.0.0.1]:5: Connection reset by peer"
+    assert shorten_error("[1] is no reason") == "[1] is no reason"

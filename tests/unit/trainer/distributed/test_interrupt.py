@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed._composable import checkpoint
 
 from keepstep.errors import StepInterrupted
-from keepstep.trainer.distributed.interrupt import end_forwards
+from keepstep.trainer.distributed.interrupt import run_always_call_hooks
 
 
 class Lost(nn.Linear):
@@ -35,7 +35,7 @@ def test_always_call_hooks_run_innermost_first_after_interruption() -> None:
     with pytest.raises(StepInterrupted) as caught:
         model(torch.ones(1, 2))
     assert ended == [("first", 1)]
-    end_forwards(caught.value)
+    run_always_call_hooks(caught.value)
     assert ended == [("first", 1), ("last", 1), ("inner", 1), ("outer", 1)]
 
 
@@ -46,7 +46,7 @@ def gradients(model: nn.Module, lost: Lost | None = None) -> list[torch.Tensor]:
         with pytest.raises(StepInterrupted) as caught:
             model(torch.ones(2, 4)).square().sum().backward()
         lost.lost = False
-        end_forwards(caught.value)
+        run_always_call_hooks(caught.value)
         del caught  # also frees the frames that hold the interrupted step's state
     model.zero_grad()
     model(torch.ones(2, 4)).square().sum().backward()
@@ -57,8 +57,8 @@ def test_retry_after_interrupted_checkpointed_forward_gives_same_gradients() -> 
     torch.manual_seed(0)
     blocks = [nn.Sequential(nn.LayerNorm(4), Lost(4, 4), nn.ReLU(), Lost(4, 4)) for _ in range(3)]
     model = nn.Sequential(*map(checkpoint, blocks), nn.Linear(4, 4))
-    undisturbed = gradients(model)
-    assert len(undisturbed) == 20
+    baseline = gradients(model)
+    assert len(baseline) == 20
     for block in blocks:
         for lost in (block[1], block[3]):
-            assert all(map(torch.equal, undisturbed, gradients(model, lost)))
+            assert all(map(torch.equal, baseline, gradients(model, lost)))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.trainer.distributed.barriers import NodeGate
+from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.wire.shared_memory import Page
 
 GENERATION = 7
@@ -17,49 +17,49 @@ WAIT_S = 20.0
 
 
 @pytest.fixture
-def pages(tmp_path: Path) -> list[str]:
+def segments(tmp_path: Path) -> list[str]:
     paths = [str(tmp_path / f"worker-{number}.page") for number in range(3)]
     for number, path in enumerate(paths):
         Page.create(path, number, 4096).close()
     return paths
 
 
-def gate_of(pages: list[str], rank: int, generation: int = GENERATION) -> NodeGate:
-    return NodeGate(generation, pages[rank], [path for path in pages if path != pages[rank]])
+def make_barrier(segments: list[str], rank: int, generation: int = GENERATION) -> LocalBarrier:
+    return LocalBarrier(generation, segments[rank], [path for path in segments if path != segments[rank]])
 
 
-def in_processes(pages: list[str], play: object) -> list[int]:
+def in_processes(segments: list[str], run_rank: object) -> list[int]:
     """Fork one process per rank. Each exits with the result of `run_rank(rank)`."""
     children = []
-    for rank in range(len(pages)):
+    for rank in range(len(segments)):
         child = os.fork()
         if child == 0:
             try:
-                os._exit(play(rank))  # type: ignore[operator]
+                os._exit(run_rank(rank))  # type: ignore[operator]
             except BaseException:
                 os._exit(99)
         children.append(child)
     return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
 
 
-def test_all_ranks_get_the_maximum_in_consecutive_barriers(pages: list[str]) -> None:
-    def play(rank: int) -> int:
-        gate = gate_of(pages, rank)
+def test_all_ranks_get_the_maximum_in_consecutive_barriers(segments: list[str]) -> None:
+    def run_rank(rank: int) -> int:
+        barrier = make_barrier(segments, rank)
         for count in range(500):
             planned = GENERATION + 1 + count % 3 if rank == count % 3 else 0
-            if gate.reduce(planned, lambda: False) != GENERATION + 1 + count % 3:
+            if barrier.reduce(planned, lambda: False) != GENERATION + 1 + count % 3:
                 return 1
         return 0
 
-    assert in_processes(pages, play) == [0, 0, 0]
+    assert in_processes(segments, run_rank) == [0, 0, 0]
 
 
-def test_barrier_waits_for_the_last_rank(pages: list[str]) -> None:
-    first, second, last = (gate_of(pages, rank) for rank in range(3))
+def test_barrier_waits_for_the_last_rank(segments: list[str]) -> None:
+    first, second, last = (make_barrier(segments, rank) for rank in range(3))
     passed: list[int | None] = []
     threads = [
-        threading.Thread(target=lambda gate=gate: passed.append(gate.reduce(0, lambda: False)))
-        for gate in (first, second)
+        threading.Thread(target=lambda barrier=barrier: passed.append(barrier.reduce(0, lambda: False)))
+        for barrier in (first, second)
     ]
     for thread in threads:
         thread.start()
@@ -72,11 +72,11 @@ def test_barrier_waits_for_the_last_rank(pages: list[str]) -> None:
     assert passed == [GENERATION + 1, GENERATION + 1]
 
 
-def test_interruption_unblocks_waiter_promptly(pages: list[str]) -> None:
-    gate = gate_of(pages, 0)
+def test_interruption_unblocks_waiter_promptly(segments: list[str]) -> None:
+    barrier = make_barrier(segments, 0)
     interrupted = threading.Event()
     answers: list[int | None] = [1]
-    thread = threading.Thread(target=lambda: answers.append(gate.reduce(0, interrupted.is_set)))
+    thread = threading.Thread(target=lambda: answers.append(barrier.reduce(0, interrupted.is_set)))
     thread.start()
     thread.join(0.1)
     assert thread.is_alive()
@@ -85,17 +85,17 @@ def test_interruption_unblocks_waiter_promptly(pages: list[str]) -> None:
     assert answers == [1, None]
 
 
-def test_words_from_older_generation_are_ignored(pages: list[str]) -> None:
-    older = [gate_of(pages, rank, GENERATION) for rank in range(3)]
-    for gate in older[1:]:
-        gate.reduce(0, lambda: True)  # they contribute, and are interrupted before they see the others
+def test_words_from_older_generation_are_ignored(segments: list[str]) -> None:
+    older = [make_barrier(segments, rank, GENERATION) for rank in range(3)]
+    for barrier in older[1:]:
+        barrier.reduce(0, lambda: True)  # they contribute, and are interrupted before they see the others
     assert older[0].reduce(0, lambda: False) == 0  # all ranks of that generation have contributed
     deadline_s = time.monotonic() + 0.1
-    newer = gate_of(pages, 0, GENERATION + 1)
+    newer = make_barrier(segments, 0, GENERATION + 1)
     assert newer.reduce(0, lambda: time.monotonic() > deadline_s) is None
 
 
-def test_single_rank_passes_immediately(pages: list[str]) -> None:
-    gate = NodeGate(GENERATION, pages[0], [])
-    assert gate.reduce(0, lambda: False) == 0
-    assert gate.reduce(GENERATION + 2, lambda: False) == GENERATION + 2
+def test_single_rank_passes_immediately(segments: list[str]) -> None:
+    barrier = LocalBarrier(GENERATION, segments[0], [])
+    assert barrier.reduce(0, lambda: False) == 0
+    assert barrier.reduce(GENERATION + 2, lambda: False) == GENERATION + 2

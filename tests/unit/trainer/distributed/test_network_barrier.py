@@ -10,19 +10,19 @@ import pytest
 import torch
 
 from keepstep.errors import UsageError
-from keepstep.trainer.distributed.barriers import GATE_TAG, FarGate
+from keepstep.trainer.distributed.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.trainer.distributed.process_group import ElasticGroup
 from tests.unit.trainer.distributed.test_gloo import connected
 
 WAIT_S = 20.0
 
 
-def gates_of(groups: list[ElasticGroup]) -> list[FarGate]:
-    return [FarGate(group.inner, rank, len(groups)) for rank, group in enumerate(groups)]
+def make_barriers(groups: list[ElasticGroup]) -> list[NetworkBarrier]:
+    return [NetworkBarrier(group.inner, rank, len(groups)) for rank, group in enumerate(groups)]
 
 
-def start(count: int, play: Callable[[int], Any]) -> list[threading.Thread]:
-    threads = [threading.Thread(target=play, args=(rank,), daemon=True) for rank in range(count)]
+def start(count: int, run_rank: Callable[[int], Any]) -> list[threading.Thread]:
+    threads = [threading.Thread(target=run_rank, args=(rank,), daemon=True) for rank in range(count)]
     for thread in threads:
         thread.start()
     return threads
@@ -37,32 +37,32 @@ def end(groups: list[ElasticGroup]) -> None:
 @pytest.mark.parametrize("size", [1, 2, 3, 6])
 def test_all_ranks_get_the_maximum_in_consecutive_barriers(size: int) -> None:
     groups = connected(0, size)
-    gates = gates_of(groups)
-    learnt: list[list[int]] = [[] for _ in groups]
+    gates = make_barriers(groups)
+    results: list[list[int]] = [[] for _ in groups]
 
-    def play(rank: int) -> None:
+    def run_rank(rank: int) -> None:
         for count in range(4 * size):
             groups[rank].wait_for(gates[rank].contribute(100 + count if rank == count % size else 0))
-            learnt[rank].append(gates[rank].largest)
+            results[rank].append(gates[rank].largest)
 
-    for thread in start(size, play):
+    for thread in start(size, run_rank):
         thread.join(WAIT_S)
-    assert learnt == [[100 + count for count in range(4 * size)]] * size
+    assert results == [[100 + count for count in range(4 * size)]] * size
     end(groups)
 
 
 def test_barrier_waits_for_the_last_rank_until_aborted() -> None:
     groups = connected(0, 5)
-    gates, outcomes = gates_of(groups), []
+    gates, outcomes = make_barriers(groups), []
 
-    def play(rank: int) -> None:
+    def run_rank(rank: int) -> None:
         try:
             groups[rank].wait_for(gates[rank].contribute(1))
             outcomes.append("passed")
         except RuntimeError:
             outcomes.append("failed")
 
-    threads = start(4, play)  # the fifth rank never arrives
+    threads = start(4, run_rank)  # the fifth rank never arrives
     for thread in threads:
         thread.join(0.1)
     assert outcomes == []
@@ -75,5 +75,5 @@ def test_barrier_waits_for_the_last_rank_until_aborted() -> None:
 def test_script_cannot_use_the_barrier_tag() -> None:
     (group,) = connected(0, 1)
     with pytest.raises(UsageError, match="tag 2147483647 is reserved by Keepstep"):
-        group.send([torch.ones(1)], 0, GATE_TAG)
+        group.send([torch.ones(1)], 0, BARRIER_TAG)
     end([group])

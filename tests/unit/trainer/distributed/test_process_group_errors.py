@@ -15,7 +15,7 @@ from keepstep.trainer.distributed.registry import Groups, Place
 from keepstep.trainer.validation.late_backward import refuse_later_backward
 
 
-class Talkative(Dataset):
+class ReducingDataset(Dataset):
     """A dataset that runs an all-reduce in whichever process reads it."""
 
     def __init__(self, group: ElasticGroup) -> None:
@@ -47,15 +47,15 @@ def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(
 ) -> None:
     group.registry.settle(place=Place.STEP, solo=solo)
     with pytest.raises(UsageError, match="allreduce in a DataLoader's worker process"):
-        next(iter(DataLoader(Talkative(group), num_workers=1, multiprocessing_context="fork")))
+        next(iter(DataLoader(ReducingDataset(group), num_workers=1, multiprocessing_context="fork")))
 
 
 @pytest.mark.timeout(60)
 def test_training_process_still_communicates_after_forking_loader_workers(group: ElasticGroup) -> None:
     quiet = DataLoader(torch.arange(4), num_workers=1, multiprocessing_context="fork")
     assert len(list(quiet)) == 4
-    heard = [float(value) for value in DataLoader(Talkative(group), batch_size=None)]
-    assert heard == [0, 2, 4, 6], "alone it answers as if the other rank were its twin"
+    errors = [float(value) for value in DataLoader(ReducingDataset(group), batch_size=None)]
+    assert errors == [0, 2, 4, 6], "faked as if the other rank were a copy"
 
 
 def test_recovery_interrupts_training_thread_and_fails_background_collectives(
@@ -69,9 +69,9 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
         group.allreduce([value], dist.AllreduceOptions())
     assert value == 1
 
-    group.registry.settle(place=Place.AFTER_GATE)  # code after the barrier runs once, to completion
+    group.registry.settle(place=Place.AFTER_BARRIER)  # code after the barrier runs once, to completion
     group.allreduce([value], dist.AllreduceOptions())
-    assert value == 2, "as if the other rank were its twin"
+    assert value == 2, "faked as if the other rank were a copy"
     with (
         ThreadPoolExecutor(1) as background,
         pytest.raises(ConnectionError, match="discard this thread's work"),
@@ -89,7 +89,7 @@ def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
 def test_collective_in_finish_is_rejected_unless_group_has_one_rank() -> None:
     registry = Groups(2)
     world, alone = (ElasticGroup(registry, "", ranks, 0, len(ranks)) for ranks in ([0, 1], [0]))
-    registry.settle(place=Place.LAST_WORK)
+    registry.settle(place=Place.FINISH)
     value = torch.full((1,), 3.0)
     with pytest.raises(UsageError, match=r"allreduce inside run.finish\(\): only rank 0 runs"):
         world.allreduce([value], dist.AllreduceOptions())

@@ -18,15 +18,15 @@ from keepstep.trainer.distributed.gloo import GlooFabric, fold, unfold
 from keepstep.trainer.distributed.process_group import ElasticGroup
 from keepstep.trainer.distributed.registry import Groups, Place
 from keepstep.trainer.recovery import recovery
-from tests.unit.trainer.store_server import StoreOfAnAgent
+from tests.unit.trainer.store_server import StoreServer
 
 # One write and one gather for the members, the same for gloo, and one lookup of the measured workload.
-REQUESTS_OF_A_RANK = 5
+REQUESTS_PER_RANK = 5
 
 
 @pytest.fixture
-def agent(tmp_path: Path) -> Iterator[StoreOfAnAgent]:
-    served = StoreOfAnAgent(tmp_path)
+def agent(tmp_path: Path) -> Iterator[StoreServer]:
+    served = StoreServer(tmp_path)
     yield served
     served.close()
 
@@ -34,7 +34,7 @@ def agent(tmp_path: Path) -> Iterator[StoreOfAnAgent]:
 class Ranks:
     """All ranks of a generation, each with its own node name and thread."""
 
-    def __init__(self, agent: StoreOfAnAgent, size: int, number: int = 0) -> None:
+    def __init__(self, agent: StoreServer, size: int, number: int = 0) -> None:
         workers = tuple(range(100, 100 + size))
         self.generation = Generation(number=number, ranks=workers)
         self.groups: list[ElasticGroup] = []
@@ -50,22 +50,22 @@ class Ranks:
                     worker=worker,
                     store=agent.client(f"g{number}/"),
                     fabric=fabric,
-                    node_gate=None,
+                    local_barrier=None,
                     identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
                     page=SimpleNamespace(generation=number, workload=Workload()),
                     link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
                 )
             )
 
-    def each(self, play: Any) -> None:
-        threads = [threading.Thread(target=play, args=(rank,)) for rank in range(len(self.groups))]
+    def each(self, run_rank: Any) -> None:
+        threads = [threading.Thread(target=run_rank, args=(rank,)) for rank in range(len(self.groups))]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
 
     def connect(self, rank: int) -> None:
-        recovery.meet(self.sessions[rank], self.generation)
+        recovery.rendezvous(self.sessions[rank], self.generation)
         recovery.connect_group(self.sessions[rank], self.groups[rank])
         self.groups[rank].registry.settle(place=Place.STEP)
 
@@ -75,11 +75,11 @@ class Ranks:
             session.fabric.cut()
 
 
-def test_store_requests_per_rank_are_constant(agent: StoreOfAnAgent) -> None:
+def test_store_requests_per_rank_are_constant(agent: StoreServer) -> None:
     for number, size in enumerate((2, 5, 12)):
         before, ranks = agent.requests, Ranks(agent, size, number)
         ranks.each(ranks.connect)
-        assert agent.requests - before == REQUESTS_OF_A_RANK * size
+        assert agent.requests - before == REQUESTS_PER_RANK * size
         sums = [torch.full((1,), float(rank)) for rank in range(size)]
         ranks.each(lambda rank, ranks=ranks, sums=sums: ranks.groups[rank].allreduce([sums[rank]]).wait())
         assert {float(total) for total in sums} == {size * (size - 1) / 2}
@@ -94,7 +94,7 @@ def test_address_compression_round_trips_and_drops_consecutive_numbers() -> None
         assert unfold(fold(value, size), size) == value
 
 
-def test_gather_timeout_names_the_missing_member(agent: StoreOfAnAgent) -> None:
+def test_gather_timeout_names_the_missing_member(agent: StoreServer) -> None:
     store = agent.client()
     for part in (0, 1, 3):
         store.set(f"member/{part}", b"here")

@@ -8,7 +8,7 @@ import torch
 
 from keepstep.trainer.distributed.process_group import ElasticGroup
 from keepstep.trainer.distributed.registry import Groups
-from keepstep.trainer.distributed.replay_log import Journal
+from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.distributed.work import DoneWork
 
 
@@ -20,14 +20,14 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
         return DoneWork(tensors)
 
     groups = Groups(2)
-    groups.journal = Journal()
+    groups.replay_log = ReplayLog()
     groups.settle(solo=False)
     group = ElasticGroup(groups, "world", [0, 1], 0, 2)
     group.inner = SimpleNamespace(broadcast=broadcast)
     kept = torch.zeros(50_000)
     group.broadcast([kept]).wait()
     group.broadcast([torch.zeros(30_000)]).wait()
-    [warning] = groups.journal.end_setup(())
+    [warning] = groups.replay_log.end_setup(())
     assert "200000 bytes" in warning and kept.all()
 
 

@@ -22,7 +22,7 @@ from tests.unit.trainer.fake_gpu import Gpu
 LATE_S = 1.0  # long compared with scheduling delays on a busy machine
 
 
-def play_ranks(step: Callable[[int], None], count: int) -> None:
+def run_ranks(step: Callable[[int], None], count: int) -> None:
     """Run the ranks in raw threads, like autograd's. `threading` threads would count as background threads."""
     ended = [threading.Event() for _ in range(count)]
 
@@ -58,7 +58,7 @@ def test_wait_time_is_counted_for_all_but_the_late_rank(waits_in: str, clock: st
         spent_ns = time.monotonic_ns() - began_ns
         waited_s[rank] = (spent_ns - waits.take(spent_ns)) / 1e9
 
-    play_ranks(lambda rank: step(groups[rank], rank), len(groups))
+    run_ranks(lambda rank: step(groups[rank], rank), len(groups))
     assert min(waited_s[0], waited_s[1]) > 0.8 * LATE_S > 4 * waited_s[2]
     if clock == "the host's":
         assert {group.registry.waits.take(7) for group in groups} == {7}

@@ -33,15 +33,15 @@ from keepstep.trainer.runtime.session import Session
 OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
 
 
-class Overtaken:
+class SupersededSession:
     """A fake session that connects for OLDER. `during_dial()` runs once the store's socket is registered."""
 
     def __init__(self, during_dial: Callable[[], None] = lambda: None) -> None:
         self.machine = WorkerMachine(1)
-        self.hear(OLDER)
+        self.announce(OLDER)
         self.lock = threading.RLock()
         self.store: Any = None
-        self.node_gate = None
+        self.local_barrier = None
         self.retired_stores: list[Any] = []
         self.page, self.groups, self.copying, self.cut = Mock(), Mock(), threading.Event(), Mock()
 
@@ -53,7 +53,7 @@ class Overtaken:
 
         self.directory = SimpleNamespace(dial_store=lambda generation: dial)
 
-    def hear(self, generation: Generation) -> None:
+    def announce(self, generation: Generation) -> None:
         self.machine.step(Interrupted(generation=generation))
 
     @property
@@ -66,8 +66,8 @@ class Overtaken:
 
 
 def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
-    session: Any = Overtaken()
-    session.hear(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
+    session: Any = SupersededSession()
+    session.announce(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
     with pytest.raises(StoreCut):
         recovery.open_fabric(session, OLDER)
 
@@ -76,16 +76,16 @@ def test_fabric_of_superseded_generation_is_aborted_on_creation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(recovery, "make_fabric", Mock())
-    session: Any = Overtaken(lambda: session.hear(NEWER))
+    session: Any = SupersededSession(lambda: session.announce(NEWER))
     recovery.open_fabric(session, OLDER)
     session.cut.assert_called_once()
 
-    undisturbed: Any = Overtaken()
-    recovery.open_fabric(undisturbed, OLDER)
-    undisturbed.cut.assert_not_called()
+    baseline: Any = SupersededSession()
+    recovery.open_fabric(baseline, OLDER)
+    baseline.cut.assert_not_called()
 
 
-class Receiving(Overtaken):
+class ReceivingSession(SupersededSession):
     """The same session, with a recovery plan to copy worker 0's state."""
 
     def __init__(self) -> None:
@@ -93,13 +93,13 @@ class Receiving(Overtaken):
         super().__init__()
         self.todo: deque[WorkerAction] = deque()
         self.machine.shard = "s"
-        self.tell(Connected(generation=OLDER.number))
+        self.dispatch(Connected(generation=OLDER.number))
         held = Vote(worker=0, rank=0, shard="s", held_shard="s", step=3, lineage=Lineage("a" * 32, 3))
         empty = Vote(worker=1, rank=1, shard="s", held_shard=None, step=None, lineage=None)
         self.todo.clear()
-        self.tell(VotesCounted(generation=OLDER.number, votes=(held, empty)))
+        self.dispatch(VotesCounted(generation=OLDER.number, votes=(held, empty)))
 
-    def tell(self, event: WorkerEvent) -> None:
+    def dispatch(self, event: WorkerEvent) -> None:
         self.todo += [action for action in self.machine.step(event) if not isinstance(action, CutGroups)]
 
     def next_action(self) -> WorkerAction:
@@ -113,13 +113,13 @@ def test_generation_announced_between_copy_and_its_report_is_joined(
     """The source dies after sending everything, so the store is aborted when the target already has the
     state.
     """
-    session: Any = Receiving()
+    session: Any = ReceivingSession()
     entered: list[Generation] = []
 
     def receive(action: object) -> Any:
         for event in (CopyStarted(), CopyCompleted(), Interrupted(generation=NEWER)):
-            session.tell(event)
-        raise StoreCut("the store was cut")
+            session.dispatch(event)
+        raise StoreCut("the store was aborted")
 
     def connect(self: object, generation: Generation) -> None:
         entered.append(generation)
@@ -127,5 +127,7 @@ def test_generation_announced_between_copy_and_its_report_is_joined(
 
     monkeypatch.setattr(recovery.Recovery, "_connect", connect)
     with pytest.raises(UsageError):
-        recovery.Recovery(session, receive, Mock(), progress=Progress(), faults=Mock(), lender=Mock()).run()
+        recovery.Recovery(
+            session, receive, Mock(), progress=Progress(), faults=Mock(), migration_source=Mock()
+        ).run()
     assert entered == [NEWER]

@@ -14,29 +14,29 @@ from keepstep.trainer.recovery import spare_check
 
 def test_healthy_device_passes_and_reports_free_memory() -> None:
     before = torch.random.get_rng_state()
-    finding = spare_check.look(torch.device("cpu"))
-    assert finding.trouble == ""
-    assert finding.free_bytes > 1 << 20
+    result = spare_check.check_device(torch.device("cpu"))
+    assert result.problem == ""
+    assert result.free_bytes > 1 << 20
     assert torch.equal(before, torch.random.get_rng_state()), "a check draws no random numbers"
 
 
 def test_device_error_is_returned_instead_of_raised() -> None:
-    finding = spare_check.look(torch.device("meta"))
-    assert "NotImplementedError" in finding.trouble
-    assert "\n" not in finding.trouble
+    result = spare_check.check_device(torch.device("meta"))
+    assert "NotImplementedError" in result.problem
+    assert "\n" not in result.problem
 
 
 def test_wrong_result_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_check, "KNOWN_SUM", 1)
-    assert "computed a wrong result" in spare_check.look(torch.device("cpu")).trouble
+    assert "computed a wrong result" in spare_check.check_device(torch.device("cpu")).problem
 
 
-def before_parking(*, observing: bool) -> list[SpareChecked]:
+def run_initial_check(*, observing: bool) -> list[SpareChecked]:
     """Return the events of a worker whose first check fails. Raises SystemExit if the worker exits."""
-    told: list[SpareChecked] = []
+    events: list[SpareChecked] = []
 
     def leave(reason: str, *, status: int) -> None:
-        assert [event.ok for event in told] == [False], "told before it ends"
+        assert [event.ok for event in events] == [False], "reported before the exit"
         raise SystemExit(status)
 
     session = SimpleNamespace(
@@ -44,23 +44,23 @@ def before_parking(*, observing: bool) -> list[SpareChecked]:
         identity=SimpleNamespace(slot=2),
         device_type="cpu",
         groups=SimpleNamespace(observing=observing),
-        link=SimpleNamespace(send=told.append),
+        link=SimpleNamespace(send=events.append),
         say=print,
         leave=leave,
     )
-    spare_check.SpareCheck(session, [CheckFault(slot=2)]).before_parking()  # type: ignore[arg-type]
-    return told
+    spare_check.SpareCheck(session, [CheckFault(slot=2)]).run_initial_check()  # type: ignore[arg-type]
+    return events
 
 
 def test_worker_exits_if_first_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spare_check, "UNFIT_WAIT_S", 0.01)
+    monkeypatch.setattr(spare_check, "FAILED_CHECK_WAIT_S", 0.01)
     with pytest.raises(SystemExit) as ended:
-        before_parking(observing=False)
+        run_initial_check(observing=False)
     assert ended.value.code == 80
 
 
 def test_failed_check_is_only_reported_in_observe_mode() -> None:
-    [event] = before_parking(observing=True)
+    [event] = run_initial_check(observing=True)
     assert not event.ok and "slot=2,check=bad" in event.detail
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.core.events import RecoveryPlanned, Resumed, ScriptFailed, WorkerIdle
 from keepstep.errors import ProtectionError
-from keepstep.trainer.runtime.agent_client import Identity, Link
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
 
@@ -25,7 +25,7 @@ class FakeAgent:
     """Listens on a Unix socket, answers Hello with Welcome, and records the messages it receives."""
 
     def __init__(self, path: Path, *, orphan_timeout_s: float = 60.0, first: Any = None) -> None:
-        self.heard: queue.Queue[Any] = queue.Queue()
+        self.messages_seen: queue.Queue[Any] = queue.Queue()
         self.first = first or Welcome(
             job="j", world_size=2, record_bytes=4096, orphan_timeout_s=orphan_timeout_s, advertise="127.0.0.1"
         )
@@ -45,10 +45,10 @@ class FakeAgent:
                 self.connections.append(connection)
                 if hello.role == "pulse":  # a liveness socket carries no messages
                     continue
-                self._spoken = connection
+                self._received = connection
                 framing.send_frame(connection, codec.encode(self.first))
                 while (message := self._next(connection)) is not None:
-                    self.heard.put(message)
+                    self.messages_seen.put(message)
             except OSError:
                 return
 
@@ -57,10 +57,10 @@ class FakeAgent:
         return None if frame is None else codec.decode(frame)
 
     def next(self) -> Any:
-        return self.heard.get(timeout=WAIT_S)
+        return self.messages_seen.get(timeout=WAIT_S)
 
     def send(self, message: Any) -> None:
-        framing.send_frame(self._spoken, codec.encode(message))
+        framing.send_frame(self._received, codec.encode(message))
 
     def die(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
@@ -79,7 +79,7 @@ class Worker:
         identity = Identity(
             socket_path=str(path), token="t", job="j", worker=3, node="n", slot=0, page_path="", run_dir=""
         )
-        self.link = Link(identity, self.messages.put, self.orphaned.put)
+        self.link = AgentClient(identity, self.messages.put, self.orphaned.put)
         self.link.start()
 
 
@@ -95,18 +95,18 @@ def resumed(generation: int) -> Resumed:
 def test_reconnect_resends_latest_message_of_each_type_in_order(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
-    verdict = RecoveryPlanned(
+    rejection = RecoveryPlanned(
         worker=3, generation=1, target=4, course="keep", reason="", connect_s=0.0, vote_s=0.0
     )
-    journal = ReplayLogStored(worker=3, rank=0, data=b"j")
-    sent = [WorkerIdle(worker=3, readiness="warm"), journal, resumed(0), verdict, resumed(1)]
+    replay_log = ReplayLogStored(worker=3, rank=0, data=b"j")
+    sent = [WorkerIdle(worker=3, readiness="warm"), replay_log, resumed(0), rejection, resumed(1)]
     for message in sent:
         assert link.send(message)
     assert [agent.next() for _ in sent] == sent
     agent.die()
     agent = FakeAgent(path)
-    assert [agent.next() for _ in range(4)] == [sent[0], journal, verdict, resumed(1)]
-    agent.send(Fenced(reason="told over the new connection"))
+    assert [agent.next() for _ in range(4)] == [sent[0], replay_log, rejection, resumed(1)]
+    agent.send(Fenced(reason="sent over the new connection"))
     agent.die()
 
 
@@ -139,7 +139,7 @@ def test_deliver_waits_for_acknowledgement_across_agent_restart(path: Path) -> N
     agent = FakeAgent(path)
     assert agent.next() == failed
     delivered.join(0.2)
-    assert delivered.is_alive(), "nobody has said that it was heard"
+    assert delivered.is_alive(), "no agent has acknowledged it yet"
     agent.send(ExitReasonReceived())
     delivered.join(WAIT_S)
     assert not delivered.is_alive()

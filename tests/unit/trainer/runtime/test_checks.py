@@ -23,12 +23,14 @@ class Rank:
     """A recorder with a per-rank dict, and the events that its checks sent."""
 
     def __init__(self, folder: Path, limit: int = 64 << 10) -> None:
-        self.told: list[object] = []
+        self.events: list[object] = []
         self.own = {"text": ""}
         protected = Protected()
         protected.add_per_rank(own=self.own)
         self.page = Page.create(str(folder / "page"), 7, 1 << 20)
-        self.recorder = Recorder(self.page, protected, limit, Checks(7, self.told.append, lambda text: None))
+        self.recorder = Recorder(
+            self.page, protected, limit, Checks(7, self.events.append, lambda text: None)
+        )
 
     def step(self, number: int) -> None:
         self.recorder.write_gate(number, LINEAGE, None, 0)
@@ -44,11 +46,11 @@ def test_oversized_record_is_rejected_early_and_ends_protection_later(
         rank.step(2)
     rank.own["text"] = ""
     rank.step(9)
-    assert rank.told == [] and rank.page.sums().record_bytes > 0
+    assert rank.events == [] and rank.page.sums().record_bytes > 0
     rank.own["text"] = "x" * 100_000
     for number in range(10, 13):
         rank.step(number)
-    [failed] = rank.told
+    [failed] = rank.events
     assert isinstance(failed, SelfCheckFailed) and failed.worker == 7 and failed.step == 10
     assert "the limit is 65536" in failed.reason and "per rank own" in failed.reason
 
@@ -66,9 +68,9 @@ def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes
         patch.setattr(rank.page, "write_record", full)
         for number in (2, 3):
             rank.step(number)
-    assert [type(event) for event in rank.told] == [SelfCheckFailed]
+    assert [type(event) for event in rank.events] == [SelfCheckFailed]
     for number in range(4, 4 + HELD_BEFORE_PASSED - 1):
         rank.step(number)
-    assert len(rank.told) == 1, "not believed at once"
+    assert len(rank.events) == 1, "not believed at once"
     rank.step(99)
-    assert rank.told[1:] == [SelfCheckPassed(worker=7, check="record")]
+    assert rank.events[1:] == [SelfCheckPassed(worker=7, check="record")]

@@ -23,7 +23,7 @@ def page() -> Iterator[Page]:
 
 
 def run(page: Page, code: str) -> int:
-    start = f"import os, signal, sys; from keepstep.trainer.runtime.exit_status import leave_status; leave_status({page.path!r})"
+    start = f"import os, signal, sys; from keepstep.trainer.runtime.exit_status import install_status_writer; install_status_writer({page.path!r})"
     return subprocess.run(
         [sys.executable, "-c", f"{start}\n{code}"], stderr=subprocess.DEVNULL, check=False, timeout=60
     ).returncode

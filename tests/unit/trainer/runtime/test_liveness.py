@@ -15,12 +15,12 @@ from pathlib import Path
 
 from keepstep.agent.watchdog.liveness import deadly_signal
 
-MUCH = 1 << 30
+HEAVY_BYTES = 1 << 30
 HEAVY = f"""
 import sys, time
-from keepstep.trainer.runtime import liveness as pulse
-pulse.Pulse(sys.argv[1], b"hello")
-memory = bytearray({MUCH})
+from keepstep.trainer.runtime import liveness
+liveness.LivenessSockets(sys.argv[1], b"hello")
+memory = bytearray({HEAVY_BYTES})
 memory[::4096] = bytes(len(memory[::4096]))  # touch each page so that the kernel allocates it
 print("ready", flush=True)
 while True:
@@ -35,33 +35,33 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
         agent.settimeout(30)
         command = [sys.executable, "-c", HEAVY, str(tmp_path / "agent")]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as heavy:
-            pulses = [agent.accept()[0] for _ in range(2)]
-            assert all(len(pulse.recv(64)) > len(b"hello") for pulse in pulses)
+            connections = [agent.accept()[0] for _ in range(2)]
+            assert all(len(connection.recv(64)) > len(b"hello") for connection in connections)
             assert heavy.stdout is not None and heavy.stdout.readline() == b"ready\n"
-            assert not select.select(pulses, [], [], 0.1)[0]
+            assert not select.select(connections, [], [], 0.1)[0]
             assert asyncio.run(deadly_signal(heavy.pid)) is None, "it lives"
 
             gone = os.pidfd_open(heavy.pid)
             killed_s = time.monotonic()
             heavy.kill()
-            assert select.select(pulses, [], [], 10)[0]
+            assert select.select(connections, [], [], 10)[0]
             assert not select.select([gone], [], [], 0)[0], "this proves nothing: it is gone already"
             assert asyncio.run(deadly_signal(heavy.pid)) == signal.SIGKILL
-            felt_s = time.monotonic() - killed_s
+            detected_s = time.monotonic() - killed_s
             select.select([gone], [], [], 10)
-            print(f"felt after {felt_s:.4f} s, gone after {time.monotonic() - killed_s:.4f} s")
+            print(f"felt after {detected_s:.4f} s, gone after {time.monotonic() - killed_s:.4f} s")
             os.close(gone)
-        assert asyncio.run(deadly_signal(heavy.pid)) is None, "nobody is there any more"
-        for pulse in pulses:
-            pulse.close()
+        assert asyncio.run(deadly_signal(heavy.pid)) is None, "the process no longer exists"
+        for connection in connections:
+            connection.close()
 
 
 def test_liveness_sockets_reconnect_without_leaking_descriptors(tmp_path: Path) -> None:
     path, code = (
         tmp_path / "agent",
-        "import sys, time; from keepstep.trainer.runtime import liveness as pulse; ",
+        "import sys, time; from keepstep.trainer.runtime import liveness; ",
     )
-    code += "pulse.RETRY_S = 0.01; pulse.Pulse(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
+    code += "liveness.RETRY_S = 0.01; liveness.LivenessSockets(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
     with subprocess.Popen([sys.executable, "-c", code, str(path)], stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None and worker.stdout.readline() == b"\n"
         time.sleep(0.3)  # a few dozen attempts
@@ -79,9 +79,9 @@ def test_liveness_sockets_reconnect_without_leaking_descriptors(tmp_path: Path) 
 def test_agent_restart_triggers_immediate_reconnect(tmp_path: Path) -> None:
     path, code = (
         tmp_path / "agent",
-        "import sys; from keepstep.trainer.runtime import liveness as pulse; pulse.RETRY_S = 600.0; ",
+        "import sys; from keepstep.trainer.runtime import liveness; liveness.RETRY_S = 600.0; ",
     )
-    code += "held = pulse.Pulse(sys.argv[1], b'hello')\nfor _ in sys.stdin: held.agent_is_back()"
+    code += "held = liveness.LivenessSockets(sys.argv[1], b'hello')\nfor _ in sys.stdin: held.reconnect_now()"
     command = [sys.executable, "-c", code, str(path)]
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
         agent.bind(str(path))
@@ -90,13 +90,13 @@ def test_agent_restart_triggers_immediate_reconnect(tmp_path: Path) -> None:
         with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as worker:
             assert worker.stdin is not None
             for _ in range(2):  # each time they are closed, and reconnect when notified
-                pulses: list[socket.socket] = []
+                connections: list[socket.socket] = []
                 deadline_s = time.monotonic() + 60
-                while len(pulses) < 2:
-                    assert time.monotonic() < deadline_s, "no pulse"
+                while len(connections) < 2:
+                    assert time.monotonic() < deadline_s, "no liveness socket"
                     worker.stdin.write(b"\n")
                     with contextlib.suppress(TimeoutError):
-                        pulses.append(agent.accept()[0])
-                for pulse in pulses:
-                    pulse.close()
+                        connections.append(agent.accept()[0])
+                for connection in connections:
+                    connection.close()
             worker.kill()

@@ -48,7 +48,7 @@ def session_weight(wanted: int) -> int:
     return wanted
 
 
-def measure(told: Connection, user: int | None) -> None:
+def measure(pipe: Connection, user: int | None) -> None:
     """In a new session, measure this thread, an existing thread, and a thread and a process started later."""
     os.setsid()
     if user is not None:
@@ -71,33 +71,33 @@ def measure(told: Connection, user: int | None) -> None:
     tasks.append(threading.get_native_id())
     start_thread()
     before = [share(task) for task in tasks]
-    niceness.step_back()
+    niceness.deprioritize()
     start_thread()
     with subprocess.Popen(["sleep", "60"]) as child:
         tasks.append(child.pid)
-        meanwhile = [share(task) for task in tasks]
+        lowered = [share(task) for task in tasks]
         weights = [session_weight(niceness.BACK)]
-        niceness.step_forward()
+        niceness.restore_priority()
         after = [share(task) for task in tasks]
         weights.append(session_weight(0))
         child.kill()
-    told.send((before[0], meanwhile, after, weights))
+    pipe.send((before[0], lowered, after, weights))
     ends.set()
 
 
-@pytest.mark.parametrize("user", [None, NOBODY], ids=["as whoever tests", "as an ordinary user"])
+@pytest.mark.parametrize("user", [None, NOBODY], ids=["current user", "unprivileged user"])
 def test_priority_is_lowered_and_restored_for_all_threads_and_children(user: int | None) -> None:
     if user is not None and os.getuid() != 0:
-        pytest.skip("only root can become somebody else")
+        pytest.skip("only root can change the user")
     context = multiprocessing.get_context("fork")
     here, there = context.Pipe()
     process = context.Process(target=measure, args=(there, user))
     process.start()
-    assert here.poll(20), "it said nothing"
-    before, meanwhile, after, weights = here.recv()
+    assert here.poll(20), "the child sent no result"
+    before, lowered, after, weights = here.recv()
     process.join(20)
-    assert len(set(meanwhile)) == 1, "threads of before, threads and processes of now"
-    priority, cores = meanwhile[0]
+    assert len(set(lowered)) == 1, "threads of before, threads and processes of now"
+    priority, cores = lowered[0]
     assert priority == before[0] + niceness.BACK or cores == 1
     assert set(after) == {before}
     assert weights == [niceness.BACK, 0]
