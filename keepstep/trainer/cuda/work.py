@@ -14,6 +14,7 @@ class Communicators(Protocol):
 
     device: torch.device
     failure: str
+    may_hold_unsent_data: bool
     aborting: threading.Event
 
     def check(self) -> None: ...

@@ -106,7 +106,7 @@ def main() -> None:
     command = sys.argv[1:]
     if (arguments := _python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
-            script_runner.set_proc_cmdline(command, os.environ)
+            script_runner.show_as(command, os.environ)
         guard_rank_variables(wait_for_rank)
         script_runner.run([command[0], "-u", *arguments])
         return

@@ -149,7 +149,7 @@ def test_events_are_reused_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(100):
         stuck.until(stuck.now_s + 0.001)
         stuck.commit()
-    assert len(stuck.waits._ahead) == timing.MOST_STEPS and stuck.reported_s[-1] == 0
+    assert len(stuck.waits._unread) == timing.MAX_UNREAD_STEPS and stuck.reported_s[-1] == 0
 
 
 def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +167,7 @@ def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None
         cursor=None,
         until=None,
         become_rank=Mock(),
-        take_over=Mock(),
+        on_promoted=Mock(),
     )
     loop.barrier.hook.handle.remove()
     for _ in range(4):

@@ -30,7 +30,7 @@ from tests.prefork.commands import WITH_TORCH
 from tests.unit.trainer.distributed.slow_broadcast import tensor_of
 
 RANKS, ROUNDS, FREE_S = 3, 30, 20.0
-MID_MESSAGE = Path(__file__).with_name("slow_broadcast.py")
+BROADCAST_SCRIPT = Path(__file__).with_name("slow_broadcast.py")
 
 
 def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:
@@ -93,7 +93,7 @@ def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatc
             thread.start()
         for thread in running:
             thread.join(FREE_S)
-        assert not any(thread.is_alive() for thread in running), f"round {number}: a rank waits for ever"
+        assert not any(thread.is_alive() for thread in running), f"round {number}: a rank is still blocked"
         for thread in cutting:
             thread.join()
         for group in groups:
@@ -121,7 +121,7 @@ def mid_message(
     folder: Path, sender: int, report: Callable[[str], None] = lambda reason: None
 ) -> Iterator[tuple[ElasticGroup, Any]]:
     """A broadcast between two ranks, one of which is killed in the middle of the message."""
-    command = [sys.executable, str(MID_MESSAGE), str(folder), str(sender)]
+    command = [sys.executable, str(BROADCAST_SCRIPT), str(folder), str(sender)]
     with subprocess.Popen(command, env={**os.environ, **WITH_TORCH}) as peer:
         try:
             fabric, store = GlooFabric("127.0.0.1"), dist.FileStore(str(folder / "store"), 2)
@@ -137,7 +137,7 @@ def mid_message(
                 pass
         finally:
             peer.kill()
-    assert received[-1] == 0.0, "the message was whole: this proves nothing"
+    assert received[-1] == 0.0, "invalid test: the message was already complete"
     yield group, work
 
 
@@ -153,7 +153,7 @@ def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender
         freed = threading.Thread(target=wait_and_detach, args=(group, work, waits_in), daemon=True)
         freed.start()
         freed.join(FREE_S)
-        assert not freed.is_alive(), "it waits for ever"
+        assert not freed.is_alive(), "the waiter is still blocked"
         assert group.registry.poisoned
         assert not inner.is_completed(), "gloo completed the operation, so no waiter had to be released"
 
@@ -164,7 +164,7 @@ def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: i
     """If the peer's whole node died, a survivor's failure report is the first sign of it."""
     failures: queue.Queue[str] = queue.Queue()
     with mid_message(tmp_path, sender, failures.put) as (group, work):
-        assert failures.get(timeout=5.0) == "the connection to a rank at 127.0.0.1 has ended"
+        assert failures.get(timeout=5.0) == "lost the connection to a rank at 127.0.0.1"
         assert group.registry.poisoned and not work._operation.work.is_completed()
         group.registry.fabric.cut()
         group.registry.drain()

@@ -33,6 +33,6 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
 
 def test_a_peer_that_exits_first_is_a_failure_only_while_a_collective_is_pending() -> None:
     groups = Groups(2)
-    assert not groups._miss("node1") and not groups.poisoned
+    assert not groups._on_hangup("node1") and not groups.poisoned
     groups.outstanding.append(SimpleNamespace(is_completed=lambda: False))
-    assert groups._miss("node1") and groups.poisoned
+    assert groups._on_hangup("node1") and groups.poisoned

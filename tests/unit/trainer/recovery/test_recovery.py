@@ -103,7 +103,7 @@ class ReceivingSession(SupersededSession):
         self.todo += [action for action in self.machine.step(event) if not isinstance(action, CutGroups)]
 
     def next_action(self) -> WorkerAction:
-        assert self.todo, "it would wait for ever"
+        assert self.todo, "recovery would block forever"
         return self.todo.popleft()
 
 

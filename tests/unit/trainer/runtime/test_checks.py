@@ -71,6 +71,6 @@ def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes
     assert [type(event) for event in rank.events] == [SelfCheckFailed]
     for number in range(4, 4 + HELD_BEFORE_PASSED - 1):
         rank.step(number)
-    assert len(rank.events) == 1, "not believed at once"
+    assert len(rank.events) == 1, "one success must not clear the failure"
     rank.step(99)
     assert rank.events[1:] == [SelfCheckPassed(worker=7, check="record")]

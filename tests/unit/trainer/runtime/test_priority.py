@@ -14,7 +14,7 @@ import pytest
 import torch.distributed as dist
 
 from keepstep.trainer.distributed.gloo import GlooFabric
-from keepstep.trainer.runtime import priority as niceness
+from keepstep.trainer.runtime import priority
 
 
 def test_only_gloo_threads_use_sched_batch() -> None:
@@ -40,8 +40,8 @@ def session_weight(wanted: int) -> int:
     `wanted`.
     """
     until_s = time.monotonic() + 5.0
-    while niceness.AUTOGROUP.exists():
-        found = int(niceness.AUTOGROUP.read_text().split()[-1])
+    while priority.AUTOGROUP.exists():
+        found = int(priority.AUTOGROUP.read_text().split()[-1])
         if found == wanted or time.monotonic() > until_s:
             return found
         time.sleep(0.01)
@@ -71,13 +71,13 @@ def measure(pipe: Connection, user: int | None) -> None:
     tasks.append(threading.get_native_id())
     start_thread()
     before = [share(task) for task in tasks]
-    niceness.deprioritize()
+    priority.deprioritize()
     start_thread()
     with subprocess.Popen(["sleep", "60"]) as child:
         tasks.append(child.pid)
         lowered = [share(task) for task in tasks]
-        weights = [session_weight(niceness.BACK)]
-        niceness.restore_priority()
+        weights = [session_weight(priority.NICE_INCREMENT)]
+        priority.restore_priority()
         after = [share(task) for task in tasks]
         weights.append(session_weight(0))
         child.kill()
@@ -96,8 +96,8 @@ def test_priority_is_lowered_and_restored_for_all_threads_and_children(user: int
     assert here.poll(20), "the child sent no result"
     before, lowered, after, weights = here.recv()
     process.join(20)
-    assert len(set(lowered)) == 1, "threads of before, threads and processes of now"
-    priority, cores = lowered[0]
-    assert priority == before[0] + niceness.BACK or cores == 1
+    assert len(set(lowered)) == 1, "old and new threads and child processes are all lowered"
+    nice, cores = lowered[0]
+    assert nice == before[0] + priority.NICE_INCREMENT or cores == 1
     assert set(after) == {before}
-    assert weights == [niceness.BACK, 0]
+    assert weights == [priority.NICE_INCREMENT, 0]
