@@ -1,8 +1,9 @@
-"""What workers are forked from (`--preload`): a process that has imported the slow modules once, and waits.
+"""The fork server behind `--preload`: it imports slow modules once, then forks workers on request.
 
-`python -u -m keepstep.trainer.forkserver DESCRIPTOR MODULES`; the agent at the other end of the socket sends one datagram for
-each worker. The child becomes what `python -u SCRIPT` would have been: its own session, environment, output,
-`__main__`, and the same look to `ps` and /proc. Nothing of the agent, the job or the GPU is touched before the fork.
+It is started as `python -u -m keepstep.trainer.forkserver DESCRIPTOR MODULES`. The agent sends one datagram
+per worker over that socket. Each child is equivalent to `python -u SCRIPT`: it has its own session,
+environment, output and `__main__`, and looks the same in `ps` and /proc. No agent, job or GPU state is
+initialized before the fork.
 """
 
 from __future__ import annotations
@@ -23,62 +24,62 @@ from keepstep.trainer.runtime.rank_environment import guard_rank_variables, reco
 from keepstep.trainer.runtime.script_runner import run, show_as
 from keepstep.trainer.runtime.spare_start import wait_for_rank
 
-MOST_BYTES = 1 << 20  # of an order; the socket's own limit is lower
-OWN = ("keepstep.trainer.api",)  # every script that is protected needs it
+MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
+OWN = ("keepstep.trainer.api",)  # every protected script imports these
 
 
 def serve(agent: socket.socket) -> dict[str, Any]:
-    """Fork a worker for every order. Returns the order in the child; ends the process when the agent is gone."""
+    """Fork a worker for each request, and return the request in the child. Exit when the agent disconnects."""
     children: set[int] = set()
     while True:
-        data, descriptors, _, _ = socket.recv_fds(agent, MOST_BYTES, 2)
+        data, descriptors, _, _ = socket.recv_fds(agent, MAX_REQUEST_BYTES, 2)
         if not data:
             os._exit(0)
-        order = json.loads(data)
-        if "reap" in order:
-            # Until then its number is nobody else's, and the agent can read how it ended.
-            if order["reap"] in children:
-                os.waitpid(order["reap"], 0)
-                children.discard(order["reap"])
+        request = json.loads(data)
+        if "reap" in request:
+            # Until the child is reaped, its PID is not reused and the agent can read its exit status.
+            if request["reap"] in children:
+                os.waitpid(request["reap"], 0)
+                children.discard(request["reap"])
             continue
-        ready, told = os.pipe()
+        ready, error_fd = os.pipe()
         pid = os.fork()
         if pid == 0:
             os.close(ready)
             agent.close()
-            _become(order, descriptors, told)
-            return dict(order)
-        os.close(told)
+            _set_up_worker(request, descriptors, error_fd)
+            return dict(request)
+        os.close(error_fd)
         for descriptor in descriptors:
             os.close(descriptor)
         with os.fdopen(ready, encoding="utf-8") as answer:
-            trouble = answer.read()  # ends when the child has become the worker
-        if trouble:
+            problem = answer.read()  # EOF once the child is set up
+        if problem:
             os.waitpid(pid, 0)
         else:
             children.add(pid)
-        agent.send(json.dumps({"error": trouble} if trouble else {"pid": pid}).encode())
+        agent.send(json.dumps({"error": problem} if problem else {"pid": pid}).encode())
 
 
-def _become(order: Mapping[str, Any], descriptors: Sequence[int], told: int) -> None:
-    """Be another process in all that others see. What goes wrong is said through `told`, and ends it."""
+def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error_fd: int) -> None:
+    """Set up the forked child as a worker. On an error, write it to `error_fd` and exit."""
     try:
         os.setsid()
-        os.chdir(order["directory"] or ".")
+        os.chdir(request["directory"] or ".")
         for descriptor, number in zip(descriptors, (1, 2), strict=True):
             os.dup2(descriptor, number)
             os.close(descriptor)
-        if order.get("cpus"):
-            os.sched_setaffinity(0, order["cpus"])
-        environment = order["environment"]
+        if request.get("cpus"):
+            os.sched_setaffinity(0, request["cpus"])
+        environment = request["environment"]
         for name in os.environ.keys() - environment.keys():
             del os.environ[name]
         os.environ.update(environment)
-        show_as(order["command"], environment)
+        show_as(request["command"], environment)
     except OSError as error:
-        os.write(told, str(error).encode())
+        os.write(error_fd, str(error).encode())
         os._exit(1)
-    os.close(told)
+    os.close(error_fd)
 
 
 def _cuda_is_initialized() -> bool:
@@ -91,9 +92,9 @@ def _cuda_is_initialized() -> bool:
 
 
 def main(agent: socket.socket, modules: str) -> None:
-    """Import, say so, serve; in the child, be the worker."""
+    """Import `modules`, report readiness and serve fork requests. In a child, run the worker's command."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    gc.disable()  # a million objects are made, none of them garbage
+    gc.disable()  # the imports create about a million objects, none of them garbage
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
@@ -106,11 +107,11 @@ def main(agent: socket.socket, modules: str) -> None:
             if _cuda_is_initialized():
                 agent.send(json.dumps({"unsafe": f"importing {name} initializes CUDA"}).encode())
                 return
-    gc.freeze()  # the collector of a worker leaves the shared pages alone
+    gc.freeze()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
     agent.send(json.dumps({"ready": True}).encode())
     inherited = keep_inherited()
-    order = serve(agent)
+    request = serve(agent)
     for name in sorted(early_readers):
         print(
             f"keepstep: warning: {name} looked for its rank when it was preloaded, before any rank was known: "
@@ -119,7 +120,7 @@ def main(agent: socket.socket, modules: str) -> None:
         )
     if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
         guard_rank_variables(wait_for_rank)
-    work_and_end(lambda: run(order["command"]), inherited)
+    work_and_end(lambda: run(request["command"]), inherited)
 
 
 if __name__ == "__main__":

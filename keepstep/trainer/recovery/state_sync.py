@@ -1,8 +1,8 @@
-"""A rank's state on its way: offered by its twins at a step's boundary, received by a replacement.
+"""State transfer in a recovery: replicas offer their state at a step boundary, and a replacement receives it.
 
-Between the boundary and the next update parameters and optimizer state stand still, so a source
-serves from another thread while it computes. A source with GPU state waits instead (`device_transfer`).
-What only the dead rank knew comes from its record.
+Parameters and optimizer state do not change between the boundary and the next update, so a source serves them
+from another thread while it computes. A source with GPU state waits instead (`device_transfer`). Per-rank
+state comes from the lost rank's state record.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients, gradients_of
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery import device_transfer
-from keepstep.trainer.recovery.manifests import manifest_of
-from keepstep.trainer.recovery.recovery import Copied
+from keepstep.trainer.recovery.manifests import build_manifest
+from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
@@ -39,7 +39,7 @@ MAX_SOURCES = 8  # enough for a majority and to fill the target's link
 
 
 class SetPosition(Protocol):
-    """Moves the training loop to the position that a state record names: `Loop.stand_at`."""
+    """Moves the training loop to the position that a state record names: `Loop.set_position`."""
 
     def __call__(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None: ...
 
@@ -47,10 +47,12 @@ class SetPosition(Protocol):
 class StateExchange:
     """Serves and receives state for one session."""
 
-    def __init__(self, session: Session, recorder: Recorder, faults: Faults, stand_at: SetPosition) -> None:
+    def __init__(
+        self, session: Session, recorder: Recorder, faults: Faults, set_position: SetPosition
+    ) -> None:
         self._session = session
         self._faults = faults
-        self._stand_at = stand_at
+        self._set_position = set_position
         self._recorder = recorder
         self.replicas = ReplicaChecker(session, recorder)
         self._targets: tuple[int, ...] = ()  # of the offer, until they are known to have their copies
@@ -60,7 +62,7 @@ class StateExchange:
         self._tls = TlsFiles.from_environment()
 
     def offer(self, action: ServeState, cursor: dict[str, Any] | None, closed_gates: int) -> None:
-        """Let the named targets copy this worker's state, from now until the next update."""
+        """Let the targets in `action` copy this worker's state until the next update."""
         session = self._session
         lineage = action.verdict.lineage
         if lineage is None or session.store is None:
@@ -82,16 +84,18 @@ class StateExchange:
         try:
             if waits:
                 session.store.set(f"waits/{session.worker}", b"1")
-            session.store.set(f"serve/{session.worker}", self._server.address)  # they ask, and wait there
+            session.store.set(
+                f"serve/{session.worker}", self._server.address
+            )  # targets connect and wait for the offer
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
             session.groups.poison(f"offering state: {error}")
             return
-        manifest, buffers = manifest_of(
+        manifest, buffers = build_manifest(
             session,
             cursor,
             closed_gates,
-            tensors=self._standing(tensors, waits=waits),
+            tensors=self._tensors_to_offer(tensors, waits=waits),
             extra={"gradients": self._recorder.gradients.matter, "replica": checked},
             lineage=lineage.digest,
         )
@@ -103,7 +107,9 @@ class StateExchange:
             self._serve_and_wait(manifest, buffers)
 
     def _serve_and_wait(self, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
-        """Waiting delays nobody: the step cannot end before the targets have computed it too."""
+        """Serve GPU state and block. This costs no time: the step cannot end before the targets compute it
+        too.
+        """
         session = self._session
         phase = session.page.phase
         session.page.enter(Phase.WAITING)
@@ -116,26 +122,30 @@ class StateExchange:
             self._server.withdraw(self._offered)
             session.page.enter(phase)
 
-    def _standing(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
-        """The tensors to offer. Unless this worker `waits`, those that its next step may change are copied."""
+    def _tensors_to_offer(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
+        """Return the tensors to offer. Unless this worker `waits`, those that its next step may change are
+        copied.
+        """
         protected, recorder = self._session.protected, self._recorder
         tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
         buffers = tensors.keys() & protected.buffers().keys()
-        moving = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
+        mutable = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
         if recorder.gradients.matter:
-            moving |= gradients_of(protected.parameters())
+            mutable |= gradients_of(protected.parameters())
         return tensors | {
-            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in moving.items()
+            name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in mutable.items()
         }
 
     def withdraw(self) -> None:
-        """The update is about to change everything: serve no longer."""
+        """Stop serving the state, which is about to change."""
         if self._offered is not None and self._server is not None:
             self._server.withdraw(self._offered)
             self._offered, self.offers, self._targets = None, False, ()
 
     def await_copies(self) -> None:
-        """Wait until the targets hold their state (or something newer happens): for a source that ends, or may change it."""
+        """Wait until the targets have their copies or the store is aborted. Call before exiting or changing
+        state.
+        """
         session = self._session
         targets, self._targets = self._targets, ()
         try:
@@ -143,11 +153,11 @@ class StateExchange:
                 assert session.store is not None
                 session.store.get_within(f"copied/{target}", timeout_s(session, "offer"))
         except (ProtectionError, TimeoutError) as error:
-            session.say(f"worker {target} did not say that its copy is complete: {error}")
+            session.say(f"worker {target} did not confirm its copy: {error}")
             self.withdraw()  # the caller may now change the state
 
-    def receive(self, action: ReceiveState) -> Copied:
-        """Take the state of the verdict's target. Raises what transfer and store raise."""
+    def receive(self, action: ReceiveState) -> TransferResult:
+        """Receive the state of the recovery plan's target step. Transfer and store errors propagate."""
         session = self._session
         lineage, store = action.verdict.lineage, session.store
         if lineage is None or store is None:
@@ -155,16 +165,16 @@ class StateExchange:
         started_s = time.monotonic()
         key = f"{session.generation_number}/{lineage.digest}"
         token = session.identity.token
-        own = session.protected.tensors()  # while the sources still describe theirs
+        own = session.protected.tensors()  # overlaps with the sources building their manifests
         limit_s = timeout_s(session, "offer")
         sources = self.replicas.choose_sources(store, action.sources[:MAX_SOURCES], lineage.step, limit_s)
         addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
         if not addresses:
-            raise ProtectionError("the verdict names no source")
+            raise ProtectionError("the recovery plan has no source")
         first = next(iter(addresses.values()))
         tls = None if self._tls is None else self._tls.client()
         manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
-        session.tell(CopyStarted())
+        session.dispatch(CopyStarted())
         gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
         nccl = device_transfer.uses_nccl(session)
         waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
@@ -172,32 +182,32 @@ class StateExchange:
             session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting
         )
         device_transfer.release_sources(session)
-        bit_exact = self._become(manifest, lineage.digest)
-        session.tell(CopyCompleted())
-        session.page.step = session.machine.step_count  # its death is one at this step, not at its first
+        bit_exact = self._load_rank_state(manifest, lineage.digest)
+        session.dispatch(CopyCompleted())
+        session.page.step = session.machine.step_count  # attribute a later failure to this step, not step 0
         store.set(f"copied/{session.worker}", b"1")
-        return Copied(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
+        return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
-    def _become(self, manifest: Manifest, lineage: str) -> bool:
-        """Values and record: after this the worker is the rank. False without a fitting record."""
+    def _load_rank_state(self, manifest: Manifest, lineage: str) -> bool:
+        """Load the non-tensor values and the state record. Return False if no matching record exists."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
         self._recorder.forget()
         for name in self.replicas.excluded - session.protected.others.keys():
             shared["values"]["others"].pop(name, None)  # registered on the source only
-        take_values(session, self._recorder, shared)
+        load_shared_values(session, self._recorder, shared)
         rank = session.rank
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
-            session.say(f"no record of rank {rank} for step {manifest.step}: {answer.detail}")
+            session.say(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
-            self._stand_at(manifest.step, shared["cursor"], shared["closed"], own=False)
+            self._set_position(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
         record = self._recorder.load(answer.data)
         self.replicas.after_copy(manifest.step, record["annex"], shared["replica"])
-        self._stand_at(manifest.step, record["cursor"], record["closed"], own=True)
+        self._set_position(manifest.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
         return True
 
@@ -213,10 +223,10 @@ def copy_in_place(
     gradients: dict[str, torch.Tensor] | None = None,
     device_sources: Sequence[int] | None = None,
 ) -> Received:
-    """Copy a state's tensors over this worker's own. Raises what transfer raises, and UsageError.
+    """Receive the tensors of `manifest` into this worker's own. Raises transfer errors and UsageError.
 
-    `own`: the protected tensors, where they are known already. `gradients`: where those go that the manifest names.
-    `device_sources`: in a recovery, the workers that can send over NCCL.
+    `own` are the protected tensors, if already collected. `gradients` are the destinations of the manifest's
+    gradients. `device_sources` are the workers that can send over NCCL in a recovery.
     """
     spec = {tensor.name: (tensor.dtype, tensor.shape) for tensor in manifest.tensors}
     gradients = gradients or {}
@@ -245,8 +255,8 @@ def copy_in_place(
     return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
-def take_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
-    """What a source's manifest says of its state besides tensors."""
+def load_shared_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
+    """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
     session.protected.modes.give(shared["modes"])
     recorder.gradients.matter = shared["gradients"]

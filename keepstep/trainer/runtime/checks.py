@@ -1,6 +1,6 @@
-"""Checks of this rank on itself: what fails is told to the controller, which ends protection, never training.
+"""A rank's self-checks. A failed check is reported to the controller, and ends protection but not training.
 
-It does not know what a failing check means for the job: see `keepstep.core.recovery.protection`.
+See `keepstep.core.recovery.protection` for the effect on the job.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.core.recovery.protection import SCRIPT
 from keepstep.errors import UsageError
 
-# How often a check must have held in a row before it is believed again.
+# Consecutive successes after which a failed check counts as passed again.
 HELD_BEFORE_PASSED = 10
 # Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
 LAST_REJECTED_STEP = 3
 
 
 class Checks:
-    """What fails at this moment. `send` takes the event for the controller, `say` one line for the log."""
+    """Tracks the failing checks. `send` takes an event for the controller, and `say` a log line."""
 
     def __init__(
         self,
@@ -28,14 +28,14 @@ class Checks:
     ) -> None:
         self._worker = worker
         self._send = send
-        self._say = say
-        self._held: dict[str, int] = {}  # check that fails -> how often it held since
+        self._log = say
+        self._successes: dict[str, int] = {}  # failing check -> consecutive successes since
         self.on_disabled: Callable[[], None] = lambda: None
 
     @property
     def disabled(self) -> bool:
         """Whether this worker has turned protection off for the rest of the job."""
-        return SCRIPT in self._held
+        return SCRIPT in self._successes
 
     def unsupported(self, reason: str, step: int) -> None:
         """Handle something in the script that a recovery could not repeat: turn protection off.
@@ -54,25 +54,25 @@ class Checks:
 
     @property
     def failing(self) -> bool:
-        return bool(self._held)
+        return bool(self._successes)
 
     def failed(self, check: str, reason: str, step: int) -> None:
-        """Told once, until it passes."""
-        if check not in self._held:
-            self._say(f"not protected any more: {reason}")
+        """Record a failure. It is reported only once until the check passes."""
+        if check not in self._successes:
+            self._log(f"no longer protected: {reason}")
             self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))
-        self._held[check] = 0
+        self._successes[check] = 0
 
     def held(self, check: str) -> None:
-        """It held this time; call only while something fails."""
-        if check not in self._held:
+        """Count one success of `check`. Only needs to be called while a check is failing."""
+        if check not in self._successes:
             return
-        self._held[check] += 1
-        if self._held[check] >= HELD_BEFORE_PASSED:
-            self._say(f"its {check} is kept again")
+        self._successes[check] += 1
+        if self._successes[check] >= HELD_BEFORE_PASSED:
+            self._log(f"the {check} check passes again")
             self.passed(check)
 
     def passed(self, check: str) -> None:
         """Clear a failed check at once."""
-        if self._held.pop(check, None) is not None:
+        if self._successes.pop(check, None) is not None:
             self._send(SelfCheckPassed(worker=self._worker, check=check))

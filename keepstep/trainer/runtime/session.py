@@ -1,10 +1,10 @@
-"""One worker's session: the shell around its protocol machine.
+"""A worker's session: the driver of its protocol state machine.
 
-Two threads meet here. The listening thread (link) brings announcements and carries out at once what
-must not wait: cutting the old groups. The user's thread does everything that blocks, when it
-stands at a safe point (`keepstep.trainer.recovery.recovery`). One lock guards the machine.
+Two threads use it. The listener thread delivers announcements and performs urgent actions, such as aborting
+the old groups. The training thread performs all blocking actions, at safe points
+(`keepstep.trainer.recovery.recovery`). One lock guards the state machine.
 
-The session knows none of its users: `keepstep.trainer.api` builds them and subscribes them to their messages.
+The session does not import its users: `keepstep.trainer.api` builds them and subscribes them to messages.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
-from keepstep.trainer.distributed.barriers import NodeGate
+from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.interrupt import EarlyExit
 from keepstep.trainer.distributed.process_group import ElasticGroup
@@ -52,9 +52,9 @@ from keepstep.trainer.distributed.registry import Groups
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
 from keepstep.trainer.rank_state.backup_client import Keeper
-from keepstep.trainer.runtime.agent_client import Identity, Link
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
-from keepstep.trainer.runtime.error_classifier import in_brief
+from keepstep.trainer.runtime.error_classifier import shorten_error
 from keepstep.trainer.runtime.error_origin import caller_location
 from keepstep.trainer.runtime.peer_client import Directory
 from keepstep.trainer.state.registry import Protected
@@ -66,8 +66,8 @@ from keepstep.wire.tls import TlsFiles
 
 Message = TypeVar("Message")
 
-STRANDED_TIMEOUT_S = 600.0
-COMPLAINT_REPEAT_S = 5.0
+RESTART_TIMEOUT_S = 600.0
+FAILURE_REPORT_REPEAT_S = 5.0
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
 
 IN_OPTIMIZER = (
@@ -76,8 +76,8 @@ IN_OPTIMIZER = (
 )
 
 
-def _make_ring(identity: Identity) -> Ring | None:
-    """The ring of collectives beside the page; a full shared memory must not stop training for its sake."""
+def _make_flight_recorder(identity: Identity) -> Ring | None:
+    """Create the flight recorder, or return None: full shared memory must not stop training."""
     try:
         return Ring.create(ring_path(identity.page_path), identity.worker)
     except OSError:
@@ -85,11 +85,11 @@ def _make_ring(identity: Identity) -> Ring | None:
 
 
 class Released(BaseException):
-    """All ranks have finished: nobody waits for this one any more."""
+    """Raised in a waiting worker when all ranks have finished."""
 
 
 class Session:
-    """What the parts of the trainer share: machine, groups, page, link, and the word of the controller."""
+    """State shared by the trainer's components: state machine, groups, shared memory and agent connection."""
 
     def __init__(self, identity: Identity) -> None:
         self.identity = identity
@@ -101,8 +101,8 @@ class Session:
         self.announced: Generation | None = None
         self.joined = False
         self.standby: StandBy | None = None
-        self.prepare: Prepare | None = None  # a planned move: be built as its rank, and follow its source
-        self.plan: Generation | None = None  # announced ahead, and names this spare
+        self.prepare: Prepare | None = None  # a pending migration with this worker as its target
+        self.plan: Generation | None = None  # a planned generation that includes this spare
         self.released = False
         self._abort_requested = False
         self._past_barriers = False
@@ -112,14 +112,14 @@ class Session:
         self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
-        self.node_gate: NodeGate | None = None  # where all ranks share this node
+        self.local_barrier: LocalBarrier | None = None  # only if all ranks are on this node
         self.retired_stores: list[AgentStore] = []
-        self.copying = threading.Event()  # set: whoever copies state stops
+        self.copying = threading.Event()  # set to cancel state transfers
         self.protected = Protected()
         self.page = Page.open(identity.page_path)
         tls = TlsFiles.from_environment()
         self.directory = Directory(identity, None if tls is None else tls.client())
-        self.link = Link(identity, self._on_message, self._orphaned)
+        self.link = AgentClient(identity, self._on_message, self._orphaned)
         self.keeper = Keeper(
             self,
             self.page,
@@ -129,10 +129,10 @@ class Session:
         )
         self.groups: Groups[ElasticGroup] = Groups(self.link.welcome.world_size)
         self.groups.on_failure = self._on_collective_failure
-        self.groups.on_stranded = self.strand
-        self.groups.on_lost = EarlyExit(self.groups).stand
+        self.groups.on_setup_failure = self.await_restart
+        self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
         self.groups.page = self.page
-        self.groups.ring = _make_ring(identity)
+        self.groups.flight_recorder = _make_flight_recorder(identity)
         self.groups.observing = self.link.welcome.mode == "observe"
         self.checks = Checks(identity.worker, self.link.send, self.say)
         self.checks.on_disabled = self._stop_masking_failures
@@ -141,14 +141,14 @@ class Session:
         self.job_protected = True  # as the controller last reported
 
     def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
-        """Pass messages of type `kind` to `handler`, on the listening thread. Call before `start`."""
+        """Pass messages of type `kind` to `handler`, on the listener thread. Call before `start`."""
         self._subscribers[kind] = handler
 
     def start(self) -> None:
         """Start receiving messages from the agent."""
         self.link.start()
 
-    # ---- what others ask ------------------------------------------------------------------------
+    # ---- properties -----------------------------------------------------------------------------
 
     @property
     def worker(self) -> int:
@@ -165,39 +165,39 @@ class Session:
 
     @property
     def rank(self) -> int | None:
-        """The rank that this worker plays in the generation it has entered; None for a spare."""
+        """This worker's rank in its current generation, or None for a spare."""
         generation = self.machine.generation
         return None if generation is None else generation.rank_of(self.worker)
 
     @property
     def live(self) -> bool:
-        """Whether this process plays a rank: False while it rehearses."""
+        """Whether this process runs a rank. False during a warm-up."""
         return self.joined and not self.rehearsing
 
     @property
     def next_lineage(self) -> Lineage:
-        """The lineage once the attempt that is about to enter the gate, or has passed it, is applied."""
+        """The lineage after the current step's update is applied."""
         return self.machine.next_lineage
 
     @property
     def interrupted(self) -> bool:
-        """Whether the gate that this worker stands at is over: its groups have failed, or are cut."""
+        """Whether the groups have failed or were aborted, which ends any wait at the commit barrier."""
         return self.groups.poisoned
 
     @property
-    def must_turn(self) -> bool:
-        """Whether the user's thread must go through recovery before it does anything else."""
+    def needs_recovery(self) -> bool:
+        """Whether the training thread must run a recovery before anything else."""
         return self.groups.poisoned or bool(self.todo)
 
     def describe(self) -> str:
-        """Who speaks: for log lines and errors."""
+        """Return this worker's identity and position, for log lines and errors."""
         return (
             f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, "
             f"generation {self.generation_number}, step {self.machine.step_count}"
         )
 
     def say(self, text: str) -> None:
-        """One line to this worker's log."""
+        """Write one line to this worker's log."""
         sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
         sys.stderr.flush()
 
@@ -233,23 +233,25 @@ class Session:
         generation = self.machine.next_generation or self.machine.generation
         return generation is not None and not generation.planned
 
-    # ---- the machine ----------------------------------------------------------------------------
+    # ---- state machine --------------------------------------------------------------------------
 
-    def tell(self, event: WorkerEvent) -> list[WorkerAction]:
-        """Give the machine one event; do at once what must not wait, queue what the user's thread does."""
-        with self._mutex:  # three times a step: the condition's own `with` is slower
+    def dispatch(self, event: WorkerEvent) -> list[WorkerAction]:
+        """Pass `event` to the state machine. Run urgent actions now, and queue the rest for the training
+        thread.
+        """
+        with self._mutex:  # faster than the condition's `with`; this runs three times per step
             actions = self.machine.step(event)
             for action in actions:
-                if type(action) is not EnterGate:  # that one the gate reads from the answer
-                    self._carry_out(action)
+                if type(action) is not EnterGate:  # the commit barrier reads it from the return value
+                    self._handle_action(action)
             if self.todo:
                 self.lock.notify_all()
         return actions
 
-    def _carry_out(self, action: WorkerAction) -> None:
+    def _handle_action(self, action: WorkerAction) -> None:
         match action:
             case ApplyUpdate(roll=False):
-                pass  # the gate reads this from the answer, too
+                pass  # the commit barrier reads it from the return value
             case Publish(step=step):
                 self.page.published = step
             case CutGroups() | Connect() if self.checks.disabled and self._is_recovering():
@@ -258,21 +260,21 @@ class Session:
             case CutGroups():
                 self.cut(f"generation {self._newest_number()} was announced")
             case Complain(generation=generation, reason=reason):
-                self._complain(generation, reason)
+                self._report_failure(generation, reason)
             case Leave(reason=reason):
                 self.leave(reason)
             case ServeState() if self.machine.phase is WorkerPhase.DONOR:
-                self.todo.append(action)  # it stands still: offered at once
+                self.todo.append(action)  # a donor runs no steps, so it offers its state at once
             case ServeState():
-                self.serving = action  # offered at the next boundary of a step
+                self.serving = action  # offered at the next step boundary
             case Connect():
                 self.serving = None
-                self.todo.clear()  # whatever was under way belongs to an older generation
+                self.todo.clear()  # pending actions belong to an older generation
                 self.todo.append(action)
             case _:
                 self.todo.append(action)
 
-    def _complain(self, generation: int, reason: str) -> None:
+    def _report_failure(self, generation: int, reason: str) -> None:
         self.link.send(
             FailureReported(
                 worker=self.worker,
@@ -284,19 +286,19 @@ class Session:
         )
 
     def _on_collective_failure(self, reason: str) -> None:
-        reason = in_brief(reason)
+        reason = shorten_error(reason)
         if self.groups.observing:
-            self._complain(self.generation_number, reason)  # and no wait for a generation that will not come
+            self._report_failure(self.generation_number, reason)  # without waiting: no generation will follow
         else:
-            self.tell(CollectiveFailed(reason=reason))
+            self.dispatch(CollectiveFailed(reason=reason))
 
     def _newest_number(self) -> int:
         newest = self.machine.next_generation or self.machine.generation
         return -1 if newest is None else newest.number
 
     def cut(self, reason: str) -> None:
-        """Poison, and free whoever is blocked: in a collective, in the gate, in the store, in a copy."""
-        self.groups.poison(reason, complain=False)
+        """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
+        self.groups.poison(reason, report=False)
         self.copying.set()
         if self.fabric is not None:
             self.fabric.cut()
@@ -305,8 +307,8 @@ class Session:
         self.keeper.interrupt()
 
     def next_action(self) -> WorkerAction:
-        """Wait for what to do next. Raises Released. The link's orphan timeout bounds the wait."""
-        repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
+        """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
+        repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
         with self.lock:
             while True:
                 if self.released:
@@ -315,22 +317,22 @@ class Session:
                     return self.todo.popleft()
                 self.lock.wait(1.0)
                 if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
-                    # A complaint may have died with a controller: a waiting worker says it again.
-                    repeat_s = time.monotonic() + COMPLAINT_REPEAT_S
-                    self.tell(CollectiveFailed(reason="still waits for a generation"))
+                    # Repeat the failure report, which may have been lost in a controller failure.
+                    repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
+                    self.dispatch(CollectiveFailed(reason="still waiting for a generation"))
 
     def is_current(self, generation: Generation) -> bool:
-        """Whether `generation` is still the one to work for (call with the lock held to act on it)."""
+        """Return whether `generation` is still the latest. Hold the lock to act on the result."""
         return self.generation_number == generation.number and self.machine.next_generation is None
 
-    # ---- the controller's word ------------------------------------------------------------------
+    # ---- incoming messages ----------------------------------------------------------------------
 
     def _on_message(self, message: Any) -> None:
         match message:
             case Announce(generation=generation, ahead=ahead):
                 self.directory.note(message)
                 self.keeper.turn(self.directory.keeper)
-                self._hear_ahead(generation) if ahead else self._hear(generation)
+                self._on_plan(generation) if ahead else self._on_announce(generation)
             case SetProtected(protected=protected):
                 self.job_protected = protected
             case Prepare():
@@ -352,34 +354,37 @@ class Session:
             case _ if type(message) in self._subscribers:
                 self._subscribers[type(message)](message)
             case _:
-                self.say(f"ignores a message that is not for a worker: {type(message).__name__}")
+                self.say(f"ignoring an unexpected message: {type(message).__name__}")
 
-    def _hear(self, generation: Generation) -> None:
+    def _on_announce(self, generation: Generation) -> None:
         with self.lock:
             if self.joined:
-                self.tell(Interrupted(generation=generation))
+                self.dispatch(Interrupted(generation=generation))
                 return
             older = self.announced
             if older is not None and generation.number <= older.number:
                 return
             if self.worker in generation.members:
                 self.announced = generation
-                self.copying.set()  # what it copies ahead is of no use any more
+                self.copying.set()  # cancel any pre-copy, which is now obsolete
                 self.lock.notify_all()
             elif older is not None:
-                self.leave(f"generation {generation.number} goes on without this spare")
+                self.leave(f"generation {generation.number} no longer includes this spare")
 
-    def _hear_ahead(self, generation: Generation) -> None:
+    def _on_plan(self, generation: Generation) -> None:
         with self.lock:
             if self.joined:
-                self.tell(PlanAnnounced(generation=generation))
+                self.dispatch(PlanAnnounced(generation=generation))
             elif self.worker in generation.members:
                 self.plan = generation
                 self.lock.notify_all()
 
     def await_rank(self, *, symmetric: bool) -> Generation | None:
-        """Park until a generation names this worker. None: rehearse meanwhile, because of init(symmetric=True)
-        or as the rank that it is to take over."""
+        """Block until a generation includes this worker, and return it.
+
+        Returns None if the worker should warm up first: as a hot spare (`symmetric`), or as a migration
+        target.
+        """
         with self.lock:
             while (
                 self.announced is None
@@ -392,23 +397,23 @@ class Session:
             return self.announced
 
     def join(self) -> None:
-        """From now on the announced generation, and every later one, is this worker's business."""
+        """Join the announced generation. Later announcements go straight to the state machine."""
         with self.lock:
             assert self.announced is not None
             self.joined = True
-            self.tell(Interrupted(generation=self.announced))
+            self.dispatch(Interrupted(generation=self.announced))
 
     # ---- setup ----------------------------------------------------------------------------------
 
     def learn_shard(self) -> None:
-        """Which bytes this rank must hold, from the structure of what it protects."""
+        """Derive this rank's shard identity from its protected parameters."""
         shard = shard_identity(self.protected.parameters())
         with self.lock:
             self.machine.shard = shard
             if self.machine.has_state:
                 self.machine.held_shard = shard
 
-    # ---- ends -----------------------------------------------------------------------------------
+    # ---- exit -----------------------------------------------------------------------------------
 
     def set_past_barriers(self, past: bool) -> None:
         """Note whether the script is running its own code after the loop, with no commit barrier pending."""
@@ -422,15 +427,15 @@ class Session:
             self.cut("every rank has finished")
 
     def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
-        """End this process at once: its id is never used again."""
+        """Log `reason` and exit the process immediately. Its worker id is never reused."""
         try:
-            self.say(f"leaves: {reason}")
+            self.say(f"exiting: {reason}")
             sys.stdout.flush()
         finally:
-            self.end_now(status)
+            self.exit_now(status)
 
-    def end_now(self, status: int) -> NoReturn:
-        """End without another word; the page keeps the status for an agent that is not there to see it."""
+    def exit_now(self, status: int) -> NoReturn:
+        """Exit without logging. The status is saved in shared memory in case the agent is down."""
         self.page.exit_status = status
         os._exit(status)
 
@@ -438,11 +443,14 @@ class Session:
         reason = f"job {self.identity.job} has had no agent on this node for {alone_s:.0f} s"
         self.leave(reason, status=EXIT_ORPHANED)
 
-    def strand(self) -> None:
-        """A failure in setup: every rank starts again, so wait to be ended. Observing: an error like any other."""
+    def await_restart(self) -> None:
+        """Handle a failure during setup: wait to be killed, since all ranks restart.
+
+        Raises ConnectionError instead if the job is only observed.
+        """
         if self.groups.observing:
             raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
         self.page.enter(Phase.WAITING)
-        self.say("a peer failed during setup: every rank starts again")
-        threading.Event().wait(STRANDED_TIMEOUT_S)
-        self.leave(f"nobody restarted the job in {STRANDED_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)
+        self.say("a peer failed during setup; all ranks will restart")
+        threading.Event().wait(RESTART_TIMEOUT_S)
+        self.leave(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

@@ -15,7 +15,7 @@ from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.distributed.gloo import GlooFabric
 
 
-def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
+def test_cpu_tensors_use_gloo() -> None:
     fabric = GlooFabric("127.0.0.1")
     group: Any = NcclGroup(Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), None, dist.HashStore())
     total = torch.ones(1)
@@ -25,14 +25,14 @@ def test_tensors_on_the_cpu_go_to_gloo_as_ever() -> None:
     fabric.cut()
 
 
-def test_a_script_that_leaves_gpus_unused_is_told_how_to_use_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
-    session: Any = SimpleNamespace(device_type="cpu", say=said.append)
+def test_unused_gpus_produce_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged: list[str] = []
+    session: Any = SimpleNamespace(device_type="cpu", say=logged.append)
     run = Run(Mock(session=session))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert run.device.type == "cpu" and not said
+    assert run.device.type == "cpu" and not logged
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     assert [run.device.type, run.device.type] == ["cpu", "cpu"]
-    assert len(said) == 1 and 'backend="cpu:gloo,cuda:nccl"' in said[0]
+    assert len(logged) == 1 and 'backend="cpu:gloo,cuda:nccl"' in logged[0]
     session.device_type = "cuda"
     assert run.device.type == "cuda"
